@@ -3,6 +3,9 @@
 The replica stays where it is, with its row, its charge and its users' links. The download needs no
 room and no journal: the manifest has the digests, and a crash leaves a DOUBTFUL replica.
 
+A change of the ctime spoils a check, since it may hide a write. The next check of that replica
+watches for writes, so that jobs which keep changing its names cannot spoil every check.
+
 Invariant: no user has a link to a replica from its first corrupt chunk or write until it is
 published again.
 """
@@ -13,19 +16,23 @@ import os
 import stat
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from swarmcache.chunks import FileVersion, Manifest
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.single_files import link_download
 from swarmcache.engine.layout.manifest_files import SUFFIX, encode_manifest
+from swarmcache.engine.layout.object_files import object_name
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.downloads.partial import HOLE_MIN_BYTES, Partial
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.replicas.index_rebuild import IndexRebuild
 from swarmcache.errors import LocalError
 from swarmcache.system.files.disk_calls import SharedFile, Stamp, disk_errors, write_file
+from swarmcache.system.files.in_use import may_be_written
 from swarmcache.system.files.sparse import SparseWriter
+from swarmcache.system.files.write_watch import WriteWatch
 from swarmcache.values.ids import VersionId
 
 
@@ -46,6 +53,12 @@ class Repair(Partial):
         super().__init__(owner, version, manifest.layout, SharedFile(fd), None, 0, listed, sparse)
         self._repairs = owner
         self.is_written = False
+        self.watch: WriteWatch | None = None
+
+    def _end(self) -> None:
+        super()._end()
+        if self.watch is not None:
+            self.watch.close()
 
     def _on_corrupt_chunk(self, *, is_readable: bool) -> None:
         """Remove the users' links. Raises EditedByJob if a repair would overwrite a job's edit."""
@@ -76,6 +89,7 @@ class Repairs:
         self._store = store = registry.replicas
         self._files, self._index, self._objects = store.partials, store.index, store.objects
         self.gate = store.partials.gate
+        self._restless: set[VersionId] = set()  # their ctime has changed during their last check
 
     def begin(self, version: FileVersion) -> Repair | None:
         """Stop serving the replica of a version, and open it; None if nothing can be salvaged."""
@@ -105,6 +119,10 @@ class Repairs:
                 store.checking.pop(version_id, None)
                 os.close(fd)
                 raise
+            if version_id in self._restless:
+                self._restless.remove(version_id)
+                with suppress(OSError):  # then any change spoils this check too
+                    repair.watch = WriteWatch(fd)
             with self._files.account.lock:
                 self._files.open[version_id] = repair
             return repair
@@ -120,8 +138,7 @@ class Repairs:
             if replica is None:
                 raise LocalError("the copy was removed while it was checked")
 
-            is_touched = Stamp.of(os.fstat(partial.file.fd)) != store.checking[version.version_id]
-            if is_touched and not partial.is_written:
+            if not partial.is_written and self._is_spoilt(partial):
                 self._suspect_again(replica)
                 paths = {}
             else:
@@ -133,6 +150,20 @@ class Repairs:
                 store.repaired(version.version_id)
             self.leave(partial)
         return paths
+
+    def _is_spoilt(self, repair: Repair) -> bool:
+        """Whether a file may have been written during its check. Raises OSError."""
+        version_id = repair.version.version_id
+        stamp, before = Stamp.of(os.fstat(repair.file.fd)), self._store.checking[version_id]
+        if stamp == before:
+            return False
+
+        self._restless.add(version_id)
+        if repair.watch is None or not stamp.same_but_for_ctime(before):
+            return True
+        # In this order, so that a writer who closes the file meanwhile is seen by the watch.
+        has_writer = may_be_written(object_name(version_id), self._objects.fd)
+        return has_writer or repair.watch.take_writes()
 
     def _suspect_again(self, replica: Replica) -> None:
         """Record the state that was checked, so that the change since then is noticed as usual."""

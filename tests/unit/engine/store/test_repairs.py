@@ -1,5 +1,8 @@
 """A replica stays known, and in its place, while it is checked."""
 
+import mmap
+import os
+from contextlib import ExitStack
 from itertools import chain
 
 import pytest
@@ -109,6 +112,35 @@ def test_a_change_behind_the_check_is_noticed(open_cache, keeps_mtime, is_relink
     assert cache.lookup(VERSION, ME) is None
     finish(begin(cache, VERSION), OLD)
     assert mine.read_bytes() == OLD
+
+
+@pytest.mark.parametrize("change", ["rename", "write", "closed mapping", "open mapping"])
+def test_only_a_write_spoils_the_second_check(open_cache, change):
+    cache = open_cache()
+    mine, _, first = suspect(cache)
+    touch(mine)
+    finish(first, OLD)
+    assert cache.lookup(VERSION, ME) is None
+    second = begin(cache, VERSION)
+    list(second.recover())
+
+    before = mine.stat()
+    touch(mine)
+    with ExitStack() as stack:
+        if change == "rename":
+            mine.rename(mine.with_name("away")).rename(mine)
+        elif change == "write":
+            corrupt(mine)
+        else:
+            mine.chmod(0o600)
+            with mine.open("r+b") as file:
+                stack.enter_context(mmap.mmap(file.fileno(), 1))[0] ^= 1
+        if change == "closed mapping":
+            stack.close()
+        os.utime(mine, ns=(before.st_atime_ns, before.st_mtime_ns))
+        second.publish(())
+
+    assert cache.lookup(VERSION, ME) == (str(mine) if change == "rename" else None)
 
 
 def test_the_links_go_as_soon_as_the_check_finds_a_corrupt_chunk(open_cache):
