@@ -38,7 +38,7 @@ GONE = "not cached any more"
 Outcomes = AsyncIterator[list[Outcome]]  # one for each file, in pages
 
 IN_USE = "it is in use: its space is freed when it is closed"
-UNVERIFIED = "unverified after a crash; it is hashed before its next use"
+UNVERIFIED = "it awaits a check or a repair, and is not given out until then"
 
 CORRUPT = "it is corrupt or missing; the next get of its directory restores it"
 CHANGED = "a file in it was changed or removed; the next get --extract unpacks it again"

@@ -289,6 +289,9 @@ class Search:
         for batch in batches(as_version_ids(copy_ids), FILES_MAX):
             with self._store.unused(batch) as found:
                 closed |= found
+        # The repair of a corrupt replica has it open, and ends with its eviction.
+        partials = IdlePartials(self._store)
+        closed.update(key for key in as_version_ids(copy_ids) if partials.is_remains(key))
         closed &= set(self._directories.without_used(list(map(DirectoryId, copy_ids)), look))
 
         in_use = [copy_id for copy_id in copy_ids if copy_id not in closed]
@@ -416,6 +419,8 @@ class IdlePartials:
     A partial file is *idle* unless it is held or pinned, or is an open file that has all its
     chunks. Such a file is a copy that is being checked or published. ``min_age`` protects no
     partial file, because no job has been given its path.
+
+    A hidden replica counts as a partial file, since no job has a path to it either.
     """
 
     def __init__(self, store: ReplicaStore) -> None:
@@ -425,11 +430,16 @@ class IdlePartials:
 
     def oldest_first(self) -> list[IdlePartial]:
         """All idle partial files, by their last use."""
-        found = filter(None, map(self.find, list(self._account.partials)))
+        found = filter(None, map(self.find, [*self._account.partials, *self._store.hidden.copy()]))
         return sorted(found, key=lambda idle: idle.last_used_s)
 
     def find(self, version_id: VersionId) -> IdlePartial | None:
         """The partial file of a version, if it has one and that is idle."""
+        if self.is_remains(version_id) and (replica := self._store.index.find(version_id)):
+            charged = self._store.index.charged([version_id]).get(version_id, ())
+            used_s = max(replica.last_used_s, self._store.uses.used_s(version_id))
+            return IdlePartial(version_id, replica.stored_bytes, used_s, charged)
+
         reserved_bytes = self._account.partials.get(version_id)
         if reserved_bytes is None or self._is_protected(version_id):
             return None
@@ -443,16 +453,30 @@ class IdlePartials:
 
     def evict(self, version_id: VersionId) -> int | None:
         """Remove a partial file and end its download. Returns the bytes freed; None if it stays."""
-        reserved_bytes = self._account.partials.get(version_id)
-        if reserved_bytes is None or self._is_protected(version_id):
+        if (idle := self.find(version_id)) is None:
             return None
 
         if (partial := self._files.open.get(version_id)) is not None:
             # First, or the daemon would take the failure of the next write for a disk error.
             self._store.hooks.on_download_evicted(partial)
             if partial.discard_unless_busy():
-                return reserved_bytes
-        return reserved_bytes if self._files.remove_if_closed(version_id) else None
+                return idle.reserved_bytes
+        is_gone = self._files.remove_if_closed(version_id) or self._drop_if_closed(version_id)
+        return idle.reserved_bytes if is_gone else None
+
+    def is_remains(self, version_id: VersionId) -> bool:
+        """Whether this is an idle hidden replica."""
+        return version_id in self._store.hidden and not self._is_protected(version_id)
+
+    def _drop_if_closed(self, version_id: VersionId) -> bool:
+        """Remove an idle hidden replica that no repair has open; True if it did."""
+        if version_id not in self._store.hidden:
+            return False
+        with self._store.lock:
+            if version_id in self._files.open or not self.is_remains(version_id):
+                return False
+            self._store.drop_if_there(version_id)
+            return True
 
     def _is_protected(self, version_id: VersionId) -> bool:
         if self._store.uses.held(version_id):

@@ -2,14 +2,14 @@
 
 import mmap
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from itertools import chain
 
 import pytest
 
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_listing import Removal
-from swarmcache.errors import LocalError
+from swarmcache.errors import LocalError, NoSpace
 from tests.support.directories.cached_trees import (
     ME,
     MIB,
@@ -141,6 +141,24 @@ def test_only_a_write_spoils_the_second_check(open_cache, change):
         second.publish(())
 
     assert cache.lookup(VERSION, ME) == (str(mine) if change == "rename" else None)
+
+
+@before_or_during_the_check
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_young_corrupt_replica_gives_its_room_unless_it_is_pinned(open_cache, is_open, is_pinned):
+    cache = open_cache(room_mib=2, min_age_s=3600)
+    corrupt(store(cache, b"/d/file", OLD))
+    assert cache.lookup(VERSION, ME) is None
+    if is_pinned:
+        cache.pin(VERSION.version_id, ME.uid)
+    if is_open:
+        list(begin(cache, VERSION).recover())
+
+    cache.disks.all[0].store.uses.hold(version_of(b"/e/other", NEW).version_id)  # a client waits
+    with pytest.raises(NoSpace) if is_pinned else nullcontext():
+        store(cache, b"/e/other", NEW)
+
+    assert cache.disks.all[0].store.knows(VERSION.version_id) == is_pinned
 
 
 def test_the_links_go_as_soon_as_the_check_finds_a_corrupt_chunk(open_cache):
