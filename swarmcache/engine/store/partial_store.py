@@ -76,7 +76,7 @@ class PartialStore:
         self._store = store = registry.replicas
         self._registry = registry
         self._evictor, self._estimates = evictor, estimates
-        self.repairs = Repairs(registry)
+        self.repairs = Repairs(registry, self._reserve_for_repair)
         self._files = store.partials
         self._fd = store.partials.fd
         self.account = store.partials.account
@@ -291,6 +291,10 @@ class PartialStore:
         if not may_evict:
             return attempt()
         return self._with_eviction(lambda: demand, attempt, earmarks)
+
+    def _reserve_for_repair(self, demand: Demand) -> Reservation:
+        sizes = {demand.version.version_id: demand.size_bytes}
+        return self.reserve(demand, sizes, may_evict=True)
 
     def _begin(
         self, version: FileVersion, layout: ChunkLayout, demand: Callable[[], Demand]

@@ -12,11 +12,13 @@ published again.
 
 from __future__ import annotations
 
+import errno
 import os
+import shutil
 import stat
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 from swarmcache.chunks import FileVersion, Manifest
@@ -28,11 +30,21 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.downloads.partial import HOLE_MIN_BYTES, Partial
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.replicas.index_rebuild import IndexRebuild
+from swarmcache.engine.store.space import Demand, Reservation
 from swarmcache.errors import LocalError
-from swarmcache.system.files.disk_calls import SharedFile, Stamp, disk_errors, write_file
+from swarmcache.system.files.attributes import set_attributes
+from swarmcache.system.files.disk_calls import (
+    OPEN_CREATE,
+    SharedFile,
+    Stamp,
+    disk_errors,
+    unlink_if_there,
+    write_file,
+)
 from swarmcache.system.files.in_use import may_be_written
 from swarmcache.system.files.sparse import SparseWriter
 from swarmcache.system.files.write_watch import WriteWatch
+from swarmcache.system.logic.copy_modes import Attributes
 from swarmcache.values.ids import VersionId
 
 
@@ -74,7 +86,12 @@ class Repair(Partial):
             return
         self._repairs.hide(self)
         with disk_errors("open a corrupt copy for its repair"):
-            _make_writable(self.file.fd)
+            try:
+                _make_writable(self.file.fd)
+            except OSError as error:
+                if error.errno != errno.ETXTBSY:
+                    raise
+                self._repairs.move_to_new_file(self)
         self.is_written = True
 
 
@@ -84,8 +101,9 @@ class Repairs:
     Methods raise LocalError.
     """
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: Registry, reserve: Callable[[Demand], Reservation]) -> None:
         self._registry = registry
+        self._reserve = reserve
         self._store = store = registry.replicas
         self._files, self._index, self._objects = store.partials, store.index, store.objects
         self.gate = store.partials.gate
@@ -199,6 +217,36 @@ class Repairs:
         with self._store.lock:
             if (replica := self._replica_of(repair)) is not None:
                 self._store.hide(replica)
+
+    def move_to_new_file(self, repair: Repair) -> None:
+        """Replace a hidden replica with a writable copy, under the same descriptor and row.
+
+        Linux lets nobody write to a program that runs. Its jobs keep the old file. Raises OSError.
+        """
+        store, version, old_fd = self._store, repair.version, repair.file.fd
+        name, old = version.version_id.hex() + ".new", os.fstat(old_fd)
+        with ExitStack() as stack:
+            demand = Demand(version, version.size_bytes, inodes=1, files=1)
+            stack.callback(self._files.give_back, self._reserve(demand))
+            stack.callback(unlink_if_there, name, self._files.fd)
+            fd = os.open(name, OPEN_CREATE | os.O_TRUNC, 0o600, dir_fd=self._files.fd)
+            stack.callback(os.close, fd)
+            with (
+                open(f"/proc/self/fd/{old_fd}", "rb") as source,
+                open(fd, "wb", closefd=False) as target,
+            ):
+                shutil.copyfileobj(source, target)
+            set_attributes(fd, Attributes(stat.S_IMODE(old.st_mode), old.st_gid, old.st_uid))
+
+            with store.lock:
+                if (replica := self._replica_of(repair)) is None:
+                    raise LocalError("the copy was removed while it was checked")
+                store.leave_to_views(replica)
+                self._objects.enter(os.rename, name, self._files.fd, version.version_id)
+                os.dup2(fd, old_fd, inheritable=False)
+                store.checking[version.version_id] = stamp = Stamp.of(os.fstat(fd))
+                moved = replace(replica.stamp, inode=stamp.inode)
+                self._index.settle(version.version_id, moved, Trust.DOUBTFUL)
 
     def unhide(self, version_id: VersionId) -> None:
         """Restore the hidden links of a replica that was found intact. Needs the lock."""

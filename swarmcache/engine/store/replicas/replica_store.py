@@ -222,13 +222,17 @@ class ReplicaStore:
 
     def _remove_files(self, replica: Replica) -> None:
         self.unlink_all(replica)
-        if self.views is not None and self._is_in_view(replica):
-            self.views.inherit(replica)
+        self.leave_to_views(replica)
         # Freeing a large file is slow, so it happens after the lock is released.
         self.lock.close_later(self.objects.keep(replica.version_id))
         self.objects.remove(replica.version_id)
         self._end_quarantine(replica.version_id)
         self.root.removed_files += 1
+
+    def leave_to_views(self, replica: Replica) -> None:
+        """Charge the jobs' trees that have a file whose object is about to go. Needs the lock."""
+        if self.views is not None and self._is_in_view(replica):
+            self.views.inherit(replica)
 
     def _is_in_view(self, replica: Replica) -> bool:
         """Whether a job's tree was given a replica, and that has a name besides its object."""

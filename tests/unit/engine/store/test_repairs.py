@@ -2,8 +2,11 @@
 
 import mmap
 import os
+import shutil
+import subprocess
 from contextlib import ExitStack, nullcontext
 from itertools import chain
+from pathlib import Path
 
 import pytest
 
@@ -159,6 +162,27 @@ def test_a_young_corrupt_replica_gives_its_room_unless_it_is_pinned(open_cache, 
         store(cache, b"/e/other", NEW)
 
     assert cache.disks.all[0].store.knows(VERSION.version_id) == is_pinned
+
+
+def test_a_program_that_runs_is_repaired_in_a_new_file(open_cache):
+    cache = open_cache()
+    program = Path(shutil.which("sh")).read_bytes() + OLD
+    version = version_of(b"/d/sh", program)
+    path = store(cache, version.path, program)
+    cache.pin(version.version_id, ME.uid)
+    path.chmod(0o755)
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"!", len(program) - 1)
+
+    with subprocess.Popen([path], stdin=subprocess.PIPE):
+        assert cache.lookup(version, ME) is None
+        finish(begin(cache, version), program)
+
+    [entry] = chain.from_iterable(cache.entries(version.path))
+    assert path.read_bytes() == program
+    assert cache.lookup(version, ME) == str(path)
+    assert set(entry.pinned_by) == {ME.uid}
+    assert cache.disks.all[0].account.reserved_bytes() == 0
 
 
 def test_the_links_go_as_soon_as_the_check_finds_a_corrupt_chunk(open_cache):
