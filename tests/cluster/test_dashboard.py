@@ -20,6 +20,7 @@ from swarmcache.engine.logic.tracker.events import (
     NodeLost,
     TimePassed,
 )
+from swarmcache.engine.logic.tracker.nodes import LOST_S
 from swarmcache.engine.wire.control import (
     Evictions,
     Heartbeat,
@@ -31,6 +32,7 @@ from swarmcache.engine.wire.control import (
 )
 from swarmcache.system.clock import now_s
 from swarmcache.system.version import software_version
+from swarmcache.tools.dashboard import server as dashboard_server
 from swarmcache.tools.logic.document import NodeCondition
 from testbed.box import wait_until
 from tests.support.browser import Browser
@@ -44,6 +46,7 @@ pytestmark = [pytest.mark.box, pytest.mark.slow]
 SECRET_NAME = "the-name-of-a-source"
 MARKUP = "<img src=x onerror=console.error(1)>&amp;"
 NAMES = "#node-table tbody th"
+NODES_TILE = "#summary > :last-child dd"
 
 
 @pytest.fixture(scope="module")
@@ -140,7 +143,8 @@ def test_the_page_shows_a_suspended_daemon_a_hung_mount_and_a_full_disk(browser,
         suspended.process.send_signal(signal.SIGSTOP)
 
         wait_for_row(suspended, "Not responding")
-        assert browser.texts("#summary .figure")[-1] == "2"  # connected nodes
+        connected, others = browser.texts(NODES_TILE)
+        assert connected == "2" and others.startswith("1 not responding\nNone lost")
         suspended.process.send_signal(signal.SIGCONT)
 
         wait_for_row(hung, "Mount hangs")
@@ -160,6 +164,85 @@ async def watch(state, check):
     """Serve the dashboard of a tracker without connections while ``check`` uses the browser."""
     async with serving(state) as url:
         await asyncio.to_thread(check, url)
+
+
+@pytest.mark.parametrize(
+    ("running_s", "period"),
+    [(2 * 3600, "in the last 2 h"), (3 * LOST_S, "in the last 24 h")],
+)
+async def test_the_summary_counts_nodes_as_the_table_does_and_gives_the_period_that_it_knows(
+    browser, monkeypatch, running_s, period
+):
+    state = busy_tracker(4, 0)
+
+    async with serving(state) as url:
+        monkeypatch.setattr(dashboard_server, "now_s", lambda: now_s() + running_s)
+        at_s = now_s() + running_s
+        for session in range(4):
+            state.handle(MessageReceived(session, Heartbeat(at_s)), at_s)
+        await asyncio.to_thread(browser.open, url)
+        await asyncio.to_thread(browser.wait_for_text, NODES_TILE, f"None lost {period}")
+
+        state.handle(NodeLost(0, timed_out=True), at_s)
+        state.handle(NodeLost(1), at_s)
+        await asyncio.to_thread(browser.wait_for_text, "#conditions", "Lost 1")
+
+        assert browser.texts("#conditions button")[-2:] == ["Not responding 1", "Lost 1"]
+        assert browser.texts(NODES_TILE)[1] == f"1 not responding\n1 lost {period}"
+
+
+async def test_the_focus_stays_when_the_filters_and_warnings_change(browser):
+    state = busy_tracker(2, 0)
+
+    async def report(session, text, **fields):
+        state.handle(MessageReceived(session, Heartbeat(now_s(), **fields)), now_s())
+        await asyncio.to_thread(browser.wait_for_text, "#conditions", text)
+
+    async with serving(state) as url:
+        await asyncio.to_thread(browser.open, url)
+        await report(0, "Disk failed 1", disks_lost=1)
+        browser.focus("#conditions [value=disk_failed]")
+
+        await report(1, "Disk full 1", disk_full=True)
+        assert browser.texts(":focus") == ["Disk failed 1"]
+        await report(0, "Idle 1")
+        assert browser.texts(":focus") == ["Disk failed 0"]
+
+        browser.focus("#warnings button")
+        await report(1, "Idle 2")
+        assert browser.texts("#warnings:focus strong") == ["No warnings"]
+        assert browser.texts("#conditions button") == ["All 2", "Idle 2", "Transferring 0"]
+
+
+async def test_a_gap_of_the_site_list_has_one_colour(browser):
+    state = busy_tracker(2, 0)
+    copy = SiteCopy(b"/data", checked_s=now_s(), size_bytes=1)
+    state.handle(MessageReceived(0, Heartbeat(now_s(), site=[copy])), now_s())
+
+    def check(url):
+        browser.open(url)
+        browser.wait_for_text("#node-table .badge", "Gap in site list")
+
+        parts = "document.querySelectorAll('#site .queue, tbody tr:first-child .badge')"
+        text, badge = browser.evaluate(f"[...{parts}].map((it) => getComputedStyle(it).color)")
+        assert text == badge and browser.texts("#warnings .warn")
+        assert browser.texts(NAMES) == ["node1", "node0"]
+
+    await watch(state, check)
+
+
+async def test_the_page_fits_320_pixels_after_the_tracker_has_gone(browser):
+    def check(url):
+        browser.open(url, width=320)
+        browser.wait_for_text("#connection", "Live")
+
+    await watch(busy_tracker(3, 1), check)
+    browser.wait_for_text("#connection", "Disconnected")
+
+    root = "document.documentElement"
+    assert browser.evaluate(f"{root}.scrollWidth - {root}.clientWidth") == 0
+    browser.focus("#theme")
+    assert browser.evaluate("scrollX") == 0
 
 
 async def test_the_page_shows_evictions_and_their_ages(browser):

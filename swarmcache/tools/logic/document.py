@@ -11,6 +11,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from swarmcache.engine.logic.tracker.nodes import LOST_S
 from swarmcache.engine.wire.control import EVICTION_AGES_S
 
 
@@ -121,6 +122,7 @@ class Document(Struct):
     """All that the page shows.
 
     ``transfers``: the largest of ``transfer_count``. ``periods``: shortest first.
+    ``lost_listed_s``: for how long ``nodes`` has a lost node.
     """
 
     cluster: str
@@ -135,3 +137,4 @@ class Document(Struct):
     nodes: list[NodeRow]
     site: list[SiteRow]
     eviction_ages_s: tuple[int, ...] = EVICTION_AGES_S
+    lost_listed_s: float = LOST_S

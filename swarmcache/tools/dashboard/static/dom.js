@@ -26,8 +26,18 @@ export const svg = (tag, attributes, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
 // Gives `parent` these children. Existing nodes are changed in place, so that focus, selected text
-// and a screen reader's position survive each update.
+// and a screen reader's position survive each update. If the focused child goes, `parent` gets the
+// focus.
 export function render(parent, ...children) {
+  const focused = document.activeElement;
+  updateChildren(parent, children);
+  if (!focused.isConnected) {
+    if (!parent.hasAttribute("tabindex")) parent.tabIndex = -1;
+    parent.focus({ preventScroll: true });
+  }
+}
+
+function updateChildren(parent, children) {
   const wanted = present(children);
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
   wanted.forEach((child, index) => {
@@ -50,7 +60,7 @@ function update(old, node) {
   for (const { name, value } of node.attributes) {
     if (old.getAttribute(name) !== value) setAttribute(old, name, value);
   }
-  render(old, [...node.childNodes]);
+  updateChildren(old, [...node.childNodes]);
 }
 
 // A button for `onChoice`. With `pressed` it is a toggle.

@@ -12,7 +12,7 @@ const CONDITIONS = {
   disk_failed: { label: "Disk failed", kind: "bad" },
   mount_hangs: { label: "Mount hangs", kind: "bad" },
   disk_full: { label: "Disk full", kind: "bad" },
-  site_gap: { label: "Gap in site list", kind: "bad" },
+  site_gap: { label: "Gap in site list", kind: "warn" },
   transferring: { label: "Transferring", kind: "busy" },
   idle: { label: "Idle", kind: "good" },
 };
@@ -41,6 +41,8 @@ const COLUMN_MEANINGS = {
   since: "How long the node has been connected to this tracker",
 };
 const ORDER = Object.keys(CONDITIONS);
+
+const isProblem = (condition) => ["bad", "warn"].includes(CONDITIONS[condition].kind);
 
 // A sort key under which node2 precedes node10.
 const natural = (text) => text.toLowerCase().replace(/\d+/g, (digits) => digits.padStart(12, "0"));
@@ -169,7 +171,7 @@ function filtered(nodes) {
 
 // Until the viewer chooses a column, nodes with a problem come first. Ties go by name.
 function sorted(nodes) {
-  const key = COLUMNS[view.sort]?.key ?? ((node) => CONDITIONS[node.condition].kind !== "bad");
+  const key = COLUMNS[view.sort]?.key ?? ((node) => !isProblem(node.condition));
   const compare = (a, b) => (a > b) - (a < b);
   const sign = view.descending ? -1 : 1;
   return nodes
@@ -179,14 +181,15 @@ function sorted(nodes) {
     .map(({ node }) => node);
 }
 
+// Each state keeps its button, so that the focus stays on the same state.
 function showConditions(nodes) {
   const button = (value, label, count) =>
     choice(value, value === view.condition, `${label} `, html("b", {}, number(count)));
+  const focused = byId("conditions").contains(document.activeElement) && document.activeElement.value;
   render(byId("conditions"), button("", "All", nodes.length), ORDER.toReversed().map((value) => {
     const count = nodes.filter((node) => node.condition === value).length;
-    const { label, kind } = CONDITIONS[value];
-    const shown = count > 0 || kind !== "bad" || value === view.condition;
-    return shown && button(value, label, count);
+    const hidden = !count && isProblem(value) && value !== view.condition && value !== focused;
+    return Object.assign(button(value, CONDITIONS[value].label, count), { hidden });
   }));
 }
 

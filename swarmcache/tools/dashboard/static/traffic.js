@@ -69,7 +69,6 @@ function showSummary(period) {
   const all = server + peers + hits;
   const share = (bytes) => (all ? `${percent(bytes, all)} of all bytes` : "None in this period");
   const requests = total("requests");
-  const lost = data.nodes.filter((node) => !node.is_connected).length;
   const tile = (kind, label, value, note) =>
     html("div", { class: "card" },
       html("dt", {}, kind && html("i", { class: `swatch ${kind}` }), label),
@@ -83,8 +82,19 @@ function showSummary(period) {
     tile("hits", "From cache hits", size(hits),
       `${number(total("hits"))} of ${counted(requests, "request")}`),
     tile("fallback", "Fallbacks", number(total("fallbacks")), "Original path returned"),
-    tile("", "Nodes connected now", number(data.nodes.length - lost),
-      `${lost ? number(lost) : "None"} lost in 24 h`));
+    tile("", "Nodes connected now", number(data.nodes.filter((node) => node.is_connected).length),
+      absentNodes()));
+}
+
+// In the words of the node table. A tracker knows of no loss before its start.
+function absentNodes() {
+  const count = (condition) => data.nodes.filter((node) => node.condition === condition).length;
+  const [silent, lost] = [count("silent"), count("lost")];
+  const known_s = Math.min(data.at_s - data.started_at_s, data.lost_listed_s);
+  return [
+    silent > 0 && html("div", {}, `${number(silent)} not responding`),
+    html("div", {}, `${lost ? number(lost) : "None"} lost in the last ${duration(known_s)}`),
+  ];
 }
 
 function showSources(period) {
