@@ -27,6 +27,7 @@ from msgspec import Meta, Struct
 from swarmcache.engine.wire.status import SITE_PATHS_MAX
 from swarmcache.errors import BadMessage
 from swarmcache.values.ids import NO_VERSION, Digest, VersionId
+from swarmcache.values.usage import Use
 
 MESSAGE_MAX_BYTES = 1 << 20
 HAVE_CHUNKS_MAX = 8192
@@ -393,7 +394,8 @@ class Heartbeat(Message, tag="heartbeat"):
     ``hung`` lists all file servers at which the node has hung transfers; it is sent before their
     leases are returned. For display, ``progress`` has the node's largest downloads, and
     ``disks_lost`` counts its cache directories that are out of use. ``disk_full``: not even
-    eviction would make room. ``site``: the node's whole site list, if anything in it has changed.
+    eviction would make room. ``usage``: the bytes in its cache, by reason. ``site``: the node's
+    whole site list, if anything in it has changed.
     """
 
     clock_s: float
@@ -405,6 +407,7 @@ class Heartbeat(Message, tag="heartbeat"):
     disks_lost: Count = 0
     hung: HungMounts = []
     disk_full: bool = False
+    usage: dict[Use, Count] = {}
     site: SiteCopies | None = None
 
 

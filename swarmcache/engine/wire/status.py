@@ -173,6 +173,9 @@ class Node(TrackerSession):
     connections: dict[str, int]
     gossip: Gossip | None  # null if gossip is off
     disk: Disk  # the sum of all its cache disks
+    usage: dict[str, int]  # the bytes in its cache directories, by reason
+    # the same for each user who has any, by name; only your own unless you are an admin
+    usage_by_user: dict[str, dict[str, int]]
     directories: list[Directory]  # its cache directories
     settings: RunningSettings | None  # null unless you are root or the daemon's user
 
@@ -205,6 +208,7 @@ class ConnectedNode(Disk):
     connected_s: float  # for how long it has been connected
     disks_lost: int  # the number of its cache directories that are out of use
     disk_full: bool  # not even eviction would make room in its cache
+    usage: dict[str, int]  # the bytes in its cache directories, by reason
     version: str  # its version of swarmcache; empty if it reports none
     replicas: int  # the number of items that it offers to peers; many small files can be one
     leases: int  # the number of slots that it holds

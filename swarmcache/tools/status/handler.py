@@ -24,6 +24,7 @@ from swarmcache.errors import LocalError
 from swarmcache.membership.tracker_session import TrackerClient
 from swarmcache.system.clock import now_s
 from swarmcache.tools.logic.members import member_fields
+from swarmcache.values.usage import by_reason, by_user
 
 
 class StatusHandler:
@@ -65,6 +66,7 @@ class StatusHandler:
                 context.cache.directories, pool=context.threads.query
             )
             members = member_fields(context.gossip.known(), now_s()) if context.gossip else None
+            await self._maintenance.usage.current()
             self._shortage = await self._maintenance.shortages.current()
             answer = NodeStatus(
                 dict(self.node_status()),
@@ -84,11 +86,12 @@ class StatusHandler:
                 connection.finish_encoded(encoded[owner])
 
     def _visible_owner(self, connection: LocalConnection) -> str | None:
-        """The user whose download paths a client may see: None for all users, "" for none."""
+        """The user whose paths and usage a client may see: None for all users, "" for none."""
         if is_admin(connection.user):
             return None
         users = {each.interest.user for each in self._context.state.running_downloads()}
         users |= {download.user for download in self._context.directory_downloads.distinct()}
+        users |= {user for user, _ in self._maintenance.usage.latest}
         return connection.user.name if connection.user.name in users else ""
 
     def _redact(self, answer: NodeStatus | Failed, owner: str | None) -> NodeStatus | Failed:
@@ -97,6 +100,9 @@ class StatusHandler:
             return answer
         node = answer.node | {"downloads": self._downloads(owner), "settings": None}
         node["directory_downloads"] = self._directory_downloads(owner)
+        node["usage_by_user"] = {
+            user: usage for user, usage in node["usage_by_user"].items() if user == owner
+        }
         if node["shortage"]:
             node["shortage"] = node["shortage"] | {"users": ""}
         return NodeStatus(
@@ -106,6 +112,7 @@ class StatusHandler:
     def node_status(self) -> doc.Node:
         """This node's status, with the disks as last measured."""
         context, directories = self._context, self._maintenance.directories
+        usage = self._maintenance.usage.latest
         return {
             "address": context.address.node,
             "data_port": context.address.data_port,
@@ -135,6 +142,8 @@ class StatusHandler:
             "connections": dict(context.keyring.connections),
             "gossip": None if context.gossip is None else context.gossip.status(),
             "disk": msgspec.to_builtins(together(directories)),
+            "usage": by_reason(usage),
+            "usage_by_user": by_user(usage),
             "directories": msgspec.to_builtins(directories),
             "settings": self._settings,
         }

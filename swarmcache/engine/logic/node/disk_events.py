@@ -17,6 +17,7 @@ from swarmcache.engine.logic.node.torrents import Torrents
 from swarmcache.engine.wire import control
 from swarmcache.errors import ReasonCode
 from swarmcache.values.ids import VersionId
+from swarmcache.values.usage import Use
 
 # Retries after a disk error. A disk that is lost or unexpectedly full may be replaced by one that
 # works, but the client's wait must stay bounded.
@@ -86,6 +87,7 @@ class DiskEvents:
             case ev.DiskMeasured():
                 self._session.disk, self._session.disks_lost = event.disk, event.lost
                 self._session.disk_full = event.full
+                self._session.usage = {Use(key): size for key, size in event.usage.items() if size}
                 self._session.evictions = event.evictions or self._session.evictions
 
     def _handle_space(

@@ -46,6 +46,7 @@ from swarmcache.engine.wire.control import (
 )
 from swarmcache.errors import REASON_CODES, known_reason_code
 from swarmcache.values.ids import VersionId
+from swarmcache.values.usage import Use
 
 HEARTBEAT_BUSY_S = 1.0
 HEARTBEAT_IDLE_S = 10.0
@@ -77,6 +78,7 @@ class Session:
         self.disk = DiskStatus()  # as last measured
         self.disks_lost = 0  # how many cache directories are out of use
         self.disk_full = False  # not even eviction would make room
+        self.usage: dict[Use, int] = {}
         self.serves_groups = False  # the node's files have the chunk size that groups need
         self.asked_period_s = 0.0  # the heartbeat period that the tracker last asked for
         self.silent_mounts: list[tuple[str, float]] = []  # see ``MountsProbed``
@@ -226,6 +228,7 @@ class Session:
             heartbeat.progress = self._progress()
             heartbeat.disks_lost = self.disks_lost
             heartbeat.disk_full = self.disk_full
+            heartbeat.usage = self.usage
             if self._site_due:
                 heartbeat.site, self._site_due = self._site, False
             if self.hung:

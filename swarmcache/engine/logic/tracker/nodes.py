@@ -37,6 +37,7 @@ from swarmcache.engine.wire.control import (
 )
 from swarmcache.errors import Incompatible, TurnedAway
 from swarmcache.values.ids import VersionId
+from swarmcache.values.usage import Use
 
 NODE_SILENT_S = 30.0
 # How often a node gets gossip seeds, so that a partitioned membership merges again.
@@ -78,6 +79,7 @@ class Node(Struct):
     progress: dict[VersionId, int] = {}  # of its largest downloads, in percent
     disks_lost: int = 0  # how many of its cache directories are out of use
     disk_full: bool = False  # not even eviction would make room
+    usage: dict[Use, int] = field(default_factory=dict)
     site: dict[bytes, SiteCopy] | None = None  # its site list by path, if it keeps one
     hung: tuple[str, ...] = ()  # the file servers that hang on this node
     serves_groups: bool = False  # it can serve its files as a group

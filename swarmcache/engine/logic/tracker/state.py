@@ -328,6 +328,7 @@ class TrackerState:
         node.disk = message.disk
         node.disks_lost = message.disks_lost
         node.disk_full = message.disk_full
+        node.usage = message.usage
         node.report_site(message.site)
         node.progress = message.progress
         node.key_tags = message.key_tags

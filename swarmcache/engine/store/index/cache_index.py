@@ -26,7 +26,7 @@ from blake3 import blake3
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.database import Database
 from swarmcache.engine.store.index.outdated_marks import OutdatedMarks
-from swarmcache.engine.store.index.rows import USERS_MAX, Entry, Replica, Surveyed, Trust
+from swarmcache.engine.store.index.rows import USERS_MAX, Entry, Occupant, Replica, Surveyed, Trust
 from swarmcache.engine.store.index.steady_clock import ClockReading
 from swarmcache.system.files.disk_calls import Durability, Stamp
 from swarmcache.values.batches import batches
@@ -264,6 +264,20 @@ class CacheIndex:
                 Surveyed(version_id, path, size_bytes, last_used_s, bool(pinned))
                 for version_id, path, size_bytes, last_used_s, pinned in rows
             ]
+            after = rows[-1][0]
+
+    def occupants(self) -> Iterator[list[Occupant]]:
+        """All replicas, in large pages."""
+        query = (
+            "SELECT rowid, version_id, stored_bytes, inode, created_s, abs(last_used_s),"
+            " last_used_s < 0, EXISTS (SELECT 1 FROM pin p WHERE p.version_id = r.version_id),"
+            " coalesce((SELECT group_concat(name, '/') FROM link WHERE version_id = r.version_id),"
+            " (SELECT name FROM requester WHERE version_id = r.version_id), '')"
+            " FROM replica r WHERE rowid > ? ORDER BY rowid LIMIT 4096"
+        )
+        after = 0
+        while rows := self.database.slow_rows(query, after):
+            yield [Occupant(*row[1:-1], users=row[-1].split("/")) for row in rows]  # type: ignore[misc]
             after = rows[-1][0]
 
     def entries_of(self, version_ids: Sequence[VersionId]) -> dict[CopyId, Entry]:

@@ -77,6 +77,20 @@ class Entry:
         return [b"/".join((self.root, user)) + self.replica.path for user in users]
 
 
+@dataclass(slots=True)
+class Occupant:
+    """A replica as far as it takes room. ``users``: the names of those who are charged for it."""
+
+    version_id: VersionId
+    stored_bytes: int
+    inode: int
+    created_s: float
+    last_used_s: float
+    is_marked: bool  # as claimed
+    is_pinned: bool
+    users: list[str]
+
+
 @dataclass(frozen=True, slots=True)
 class Surveyed:
     """One replica or cached directory in a survey of all. ``path``: real path of the source."""

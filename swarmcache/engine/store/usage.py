@@ -1,0 +1,160 @@
+"""Adds up the usage of a node's cache from its indexes and records, without walking a tree.
+
+A file that several users have counts for those who keep it, in equal parts. If Ann's running job
+and Bob's ended one have got the same 10 GB, they are claimed by Ann, and Bob has none. So the
+figures add up to what ``du`` shows, together with those of ``loose_files.py``.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+
+from swarmcache.directories.store.stays import Reason, Stay, Stays
+from swarmcache.engine.logic.pin_owners import OWNER_MIN
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.disk_set import DiskSet
+from swarmcache.engine.store.eviction.victims import IdlePartials
+from swarmcache.engine.store.index.rows import Occupant
+from swarmcache.engine.store.space import allocated_bytes
+from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, disk_errors
+from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.values.batches import batches
+from swarmcache.values.ids import CopyId, VersionId
+from swarmcache.values.path_expansion import user_name
+from swarmcache.values.usage import UsageByUser, Use
+
+USES = {
+    Reason.NONE: Use.IDLE,
+    Reason.PART: Use.IN_USE,
+    Reason.YOUNG: Use.YOUNG,
+    Reason.IN_USE: Use.IN_USE,
+    Reason.HELD: Use.HELD,
+    Reason.CLAIMED: Use.CLAIMED,
+    Reason.PINNED: Use.PINNED,
+}
+
+Keeper = tuple[Reason, str]  # with the name of a user
+
+
+def measure_usage(disks: DiskSet) -> UsageByUser:
+    """The usage of all disks that work. Takes a few seconds for each million files.
+
+    Raises LocalError.
+    """
+    tally = _Tally(disks)
+    disks.for_each(tally.add_directories)  # first, since a large file may be on another disk
+    disks.for_each(tally.add_replicas)
+    disks.for_each(tally.add_rest)
+    return +tally.usage
+
+
+class _Tally:
+    def __init__(self, disks: DiskSet) -> None:
+        self.usage = UsageByUser()
+        self._open_files = disks.open_files
+        self._through_directories: dict[VersionId, list[Keeper]] = defaultdict(list)
+
+    def add_directories(self, disk: CacheDir) -> None:
+        registry = disk.registry
+        registry.claims.review()
+        copies = {cached.record.directory_id: cached for cached in registry.all()}
+        in_use = registry.protection.in_use(copies)
+        stays = Stays(registry, disk.store.newest_evictable_s()).why(copies, in_use)
+
+        for summary in disk.remover.directories.summaries():
+            if (cached := copies.get(summary.directory_id)) is None:
+                continue
+            reason, user = stays[summary.directory_id].reason, summary.user
+            added_bytes = min(cached.record.added_bytes, summary.own_bytes) if reason else 0
+            is_unfinished = cached.busy and not cached.record.is_finished
+            self.usage[user, Use.ADDED] += added_bytes
+            use = Use.UNFINISHED if is_unfinished else USES[reason]
+            self.usage[user, use] += summary.own_bytes - added_bytes
+            for version_id in list(cached.kept):
+                self._through_directories[version_id].append((reason, user))
+
+        for trash_bin in registry.trash.bins():
+            self.usage[trash_bin.record.user.name, Use.IDLE] += trash_bin.left.size_bytes
+
+    def add_replicas(self, disk: CacheDir) -> None:
+        newest_s = disk.store.newest_evictable_s()
+        stays = Stays(disk.registry, newest_s)
+        held = set(disk.store.uses.all_held()) - self._through_directories.keys()
+        held |= disk.store.hooks.holders.keys()
+
+        for page in disk.index.occupants():
+            # For most rows, the index tells all that ``Stays`` would, and ten times as fast.
+            unclear = [
+                row.version_id
+                for row in page
+                if row.is_pinned or row.version_id in held or (row.is_marked and len(row.users) > 1)
+            ]
+            known: dict[CopyId, Stay] = {}
+            for batch in batches(unclear, FILES_MAX):
+                known |= stays.why(batch)
+            opened = self._opened(disk, page)
+
+            for row in page:
+                used_s = max(row.last_used_s, disk.store.uses.used_s(row.version_id))
+                reason = Reason.YOUNG if used_s > newest_s else Reason.NONE
+                reason = Reason.IN_USE if row.version_id in opened else reason
+                users: Collection[str] = row.users
+                if stay := known.get(row.version_id):
+                    reason, users = max(reason, stay.reason), _keeping_users(stay) or users
+                elif row.is_marked:
+                    reason = Reason.CLAIMED
+                self._add_replica(row, [(reason, user) for user in users])
+
+    def _opened(self, disk: CacheDir, page: Sequence[Occupant]) -> set[VersionId]:
+        """The replicas that a process uses, of those for which that would be the reason."""
+        with disk_errors("find out which files are in use"):
+            device = os.fstat(disk.store.objects.fd).st_dev
+            rows = {(device, row.inode): row for row in page if not row.is_marked}
+            created_s = {file: row.created_s for file, row in rows.items()}
+            files = self._open_files.among(created_s) if rows else ()
+        return {rows[file].version_id for file in files}
+
+    def _add_replica(self, row: Occupant, keepers: list[Keeper]) -> None:
+        keepers += self._through_directories.get(row.version_id, ())
+        top_reason, _ = max(keepers)
+        users = {user for reason, user in keepers if reason is top_reason and user} or {""}
+        for user in users:
+            self.usage[user, USES[top_reason]] += row.stored_bytes // len(users)
+
+    def add_rest(self, disk: CacheDir) -> None:
+        """Add the downloads, the trees of jobs and the daemon's own files."""
+        account, idle_partials = disk.account, IdlePartials(disk.store)
+        for version_id, size_bytes in list(account.partials.items()):
+            is_idle = idle_partials.find(version_id) and version_id not in disk.partials.open
+            user = account.requesters.get(version_id, "")
+            self.usage[user, Use.IDLE if is_idle else Use.UNFINISHED] += size_bytes
+        for batch, (size_bytes, _) in list(account.batches.items()):
+            self.usage[batch.user, Use.UNFINISHED] += size_bytes
+
+        for user, _, size_bytes in disk.views.usage():
+            self.usage[user, Use.JOB_TREES] += size_bytes
+        with disk_errors("measure the index"):
+            for fd in (disk.root.own_fd, disk.store.objects.fd):
+                self.usage["", Use.OVERHEAD] += _entries_bytes(fd)
+
+
+def _keeping_users(stay: Stay) -> set[str]:
+    """The users who cause the highest reason. None for the site list, whose pins have no user."""
+    uids = stay.pinned_by or {job.uid for job in stay.claimed_by or stay.held_by}
+    return {user_name(uid) for uid in uids if uid < OWNER_MIN}
+
+
+def _entries_bytes(directory_fd: int) -> int:
+    """The space of the entries of one directory, without what lies below them."""
+    total_bytes = 0
+    fd = os.open(".", OPEN_DIRECTORY, dir_fd=directory_fd)  # with a position of its own
+    try:
+        for name in os.listdir(fd):
+            with suppress(FileNotFoundError):
+                total_bytes += allocated_bytes(os.lstat(name, dir_fd=fd))
+    finally:
+        os.close(fd)
+    return total_bytes

@@ -1,0 +1,116 @@
+"""The usage of a node's cache, as ``status`` reports it, beside what ``du`` finds."""
+
+import json
+import os
+import subprocess
+import tarfile
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from swarmcache import Client
+from swarmcache.values.locations import OUTPUTS_DIRECTORY
+from testbed.box import wait_until
+from tests.support.disk_helpers import needs_root
+from tests.support.lasting_jobs import Script
+from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.trees import put
+from tests.support.users import ANN, BEN, OWN_NAME
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+def top():
+    with TemporaryDirectory(dir="/var/tmp") as name:
+        os.chmod(name, 0o755)
+        yield Path(name)
+
+
+@pytest.fixture
+def node(top):
+    settings = f'[file_servers.nfs]\npaths = ["{top}/sources"]\n'
+    settings += '[cache]\nmin_free = 0\nmin_age = "0s"\n'
+    with LocalDaemons(top) as daemons:
+        daemons.start_tracker()
+        yield daemons.start_daemon("a", settings)
+
+
+def in_mib(usage):
+    rounded = {use: round(size / MIB) for use, size in usage.items() if use != "overhead"}
+    return {use: size for use, size in rounded.items() if size}
+
+
+def wait_for(read, expected):
+    found = []
+    try:
+        wait_until(lambda: found.append(read()) or found[-1] == expected, PATIENCE_S, "the usage")
+    except TimeoutError:
+        assert found[-1] == expected
+
+
+def du_bytes(path):
+    return int(subprocess.check_output(["du", "-sB1", path]).split()[0])
+
+
+def test_each_byte_counts_once_under_its_reason(node, top):
+    sources = top / "sources"
+    for number in range(256):
+        put(sources / f"idle/{number}/clip", 3 << 12)
+        put(sources / f"singles/{number}/clip", 4 << 10)
+    put(sources / "claimed/large", 4 * MIB), put(sources / "claimed/small", MIB)
+    with tarfile.open(archive := sources / "archive.tar", "w") as tar:
+        tar.add(put(top / "member", MIB), "member")
+
+    with ExitStack() as stack, Client(node.socket) as ended, Client(node.socket) as running:
+        ended.connections.claims = False
+        ended.get(sources / "idle", strict=True)
+        ended.get_many(sources.glob("singles/*/clip"), strict=True)
+        ended.extract(archive)
+
+        single = Path(ended.get(put(sources / "pinned", 2 * MIB), strict=True))
+        assert node.run("pin", single).returncode == 0
+        stack.enter_context(ended.hold(put(sources / "held", 3 * MIB), strict=True))
+        stack.enter_context(open(ended.get(put(sources / "open", 4 * MIB), strict=True)))
+        directory = Path(running.get(sources / "claimed", strict=True))
+        put(directory / "features", 6 * MIB), put(single.with_name("pinned.index"), 2 * MIB)
+        put(node.cache_dir / OWN_NAME / OUTPUTS_DIRECTORY / "work/result", 9 * MIB)
+
+        script = 'head -c 10M /dev/zero >"$D/scratch"; echo; cat'
+        run = [*COMMAND, "run", "--data", f"D={sources}/claimed", "--", "sh", "-c", script]
+        variables = os.environ | {"SWARMCACHE_SOCKET": str(node.socket)}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        stack.enter_context(subprocess.Popen(run, env=variables, **pipes)).stdout.readline()
+
+        expected = {"pinned": 2, "held": 3, "in_use": 4, "claimed": 5, "idle": 7}
+        expected |= {"added": 8, "outputs": 9, "job_trees": 10}
+        wait_for(lambda: in_mib(node.status()["node"]["usage"]), expected)
+        wait_for(lambda: in_mib(node.status()["cluster"]["nodes"][0]["usage"]), expected)
+
+        status = node.status()["node"]
+        assert in_mib(status["usage_by_user"][OWN_NAME]) == expected
+        assert sum(status["usage"].values()) == pytest.approx(du_bytes(node.cache_dir), rel=0.02)
+
+
+@needs_root
+def test_a_shared_file_counts_for_those_who_keep_it(node, top):
+    shared = put(top / "sources/shared", 4 * MIB)
+    anns, bens = (Script(node.socket, lambda _: None, uid) for uid in (ANN, BEN))
+
+    def by_user(uid=None):
+        users = json.loads(node.run("status", "--json", uid=uid).stdout)["node"]["usage_by_user"]
+        return {int(user): in_mib(usage) for user, usage in users.items() if in_mib(usage)}
+
+    try:
+        anns.get([shared]), bens.get([shared])
+        wait_for(by_user, {ANN: {"claimed": 2}, BEN: {"claimed": 2}})
+        assert by_user(BEN) == {BEN: {"claimed": 2}}
+        bens.end()
+        wait_for(by_user, {ANN: {"claimed": 4}})
+        assert by_user(BEN) == {}
+    finally:
+        anns.end(), bens.end()
