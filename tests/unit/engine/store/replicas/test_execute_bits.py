@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.errors import LocalError
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, fill, open_cache, publish, recovered
 
 
@@ -60,11 +59,8 @@ def test_a_running_program_does_not_block_its_own_download(root, is_rewritten):
     with subprocess.Popen([path, "60"]) as running:
         try:
             partial = cache.downloads.begin(version, CHUNK_BYTES)
-            if is_rewritten:  # the daemon retries a download whose write has failed
-                with pytest.raises(LocalError, match="busy"):
-                    fill(partial, data)
-                partial.discard()
-                partial = fill(cache.downloads.begin(version, CHUNK_BYTES), data)
+            if is_rewritten:
+                fill(partial, data)
             else:
                 list(partial.recover())
                 assert subprocess.run([path, "0"], check=False).returncode == 0
