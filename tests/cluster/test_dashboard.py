@@ -34,6 +34,7 @@ from swarmcache.system.clock import now_s
 from swarmcache.system.version import software_version
 from swarmcache.tools.dashboard import server as dashboard_server
 from swarmcache.tools.logic.document import NodeCondition
+from swarmcache.values.usage import Use
 from testbed.box import wait_until
 from tests.support.browser import Browser
 from tests.support.dashboard import busy_tracker, serving
@@ -46,6 +47,7 @@ pytestmark = [pytest.mark.box, pytest.mark.slow]
 SECRET_NAME = "the-name-of-a-source"
 MARKUP = "<img src=x onerror=console.error(1)>&amp;"
 NAMES = "#node-table tbody th"
+OVERFLOW = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
 NODES_TILE = "#summary > :last-child dd"
 
 
@@ -93,6 +95,7 @@ def test_the_page_follows_a_torrent_a_fallback_a_killed_node_and_a_lost_tracker(
         browser.wait_for_text("#warnings", "1 fallback in the last 5 minutes")
         browser.wait_for_text("#summary .figure", "64.0 MiB")
         browser.wait_for_text("#file-servers", "64.0 MiB read")
+        browser.wait_for_text("#node-table", "MiB unfinished)")
         assert software_version() in browser.texts("#node-table td")
         with urllib.request.urlopen(f"{url}dashboard.json", timeout=30) as answer:
             assert SECRET_NAME not in answer.read().decode()
@@ -239,8 +242,7 @@ async def test_the_page_fits_320_pixels_after_the_tracker_has_gone(browser):
     await watch(busy_tracker(3, 1), check)
     browser.wait_for_text("#connection", "Disconnected")
 
-    root = "document.documentElement"
-    assert browser.evaluate(f"{root}.scrollWidth - {root}.clientWidth") == 0
+    assert browser.evaluate(OVERFLOW) == 0
     browser.focus("#theme")
     assert browser.evaluate("scrollX") == 0
 
@@ -258,6 +260,51 @@ async def test_the_page_shows_evictions_and_their_ages(browser):
         assert browser.texts("#eviction-figures span")[1].startswith("37.5")
         assert browser.texts("#eviction-ages li")[2].split() == ["Up", "to", "1", "h", "5"]
         assert browser.console() == []
+
+
+async def test_the_page_shows_which_nodes_are_blocked_and_why_on_a_phone(browser):
+    state = busy_tracker(4, 0)  # node3 reports no usage, like an old daemon
+    for session, usage in enumerate(
+        (
+            {Use.PINNED: 1 << 30, Use.IDLE: 90 << 30, Use.OVERHEAD: 2 << 30},
+            {Use.PINNED: 2 << 30, Use.CLAIMED: 7 << 30},
+            {Use.OUTPUTS: 5 << 30},
+        )
+    ):
+        heartbeat = Heartbeat(now_s(), usage=usage, disk_full=session == 1)
+        state.handle(MessageReceived(session, heartbeat), now_s())
+    state.handle(NodeLost(2), now_s())
+
+    def sums():
+        sizes = zip(browser.texts("#usage dt"), browser.texts("#usage dd b"), strict=True)
+        return {label: size for label, size in sizes if size != "0 B"}
+
+    def check(url):
+        browser.open(url, width=320)
+        reasons = "Not evictable there: 7.0 GiB claimed, 2.0 GiB pinned."
+        browser.wait_for_text("#warnings", reasons)
+        totals = ["Not evictable on 2 nodes 10.0 GiB", "Rest of the cache 92.0 GiB"]
+        assert browser.texts("#usage h3") == totals
+        assert sums() == {
+            "Pinned": "3.0 GiB",
+            "Claimed": "7.0 GiB",
+            "Idle": "90.0 GiB",
+            "Overhead": "2.0 GiB",
+        }
+        assert browser.evaluate(OVERFLOW) == 0
+
+        browser.press("#node-table button[value=kept]")
+        assert browser.texts("tbody td:nth-child(3)") == [
+            "9.0 GiB (7.0 GiB claimed)",
+            "5.0 GiB (5.0 GiB outputs)",
+            "1.0 GiB (1.0 GiB pinned)",
+            "\N{EN DASH}",
+        ]
+        browser.type("#filter", "10.0.0.1:")
+        assert sums() == {"Pinned": "2.0 GiB", "Claimed": "7.0 GiB"}
+        assert browser.console() == []
+
+    await watch(state, check)
 
 
 async def test_the_page_shows_the_site_list_without_its_paths(browser):
@@ -364,6 +411,7 @@ async def test_the_legend_opens_by_keyboard_and_has_each_column_state_and_colour
 
         assert set(browser.texts("#column-meanings dt")) > set(browser.texts("thead th"))
         assert len(browser.texts("#state-meanings dt")) == len(NodeCondition)
+        assert browser.texts("#use-meanings dt") == browser.texts("#usage dt")
         assert all(browser.texts("#legend dd"))
         assert colours("#legend") == colours("main") and len(colours("#legend")) == 6
 

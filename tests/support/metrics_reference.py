@@ -10,6 +10,7 @@ from prometheus_client.core import Metric
 from swarmcache.engine.net.metrics import daemon_metrics, tracker_metrics
 from swarmcache.engine.wire.status import Cluster, Histogram, Node
 from swarmcache.errors import REASON_CODES
+from swarmcache.values.usage import Use
 from tests.support.json_reference import keys_of
 
 MONITORING = files("swarmcache.tools.monitoring")
@@ -75,6 +76,25 @@ as `nfs01:/export`. All FUSE mounts that users have made share the value `user m
 has an export, such as `nfs01:/ann`, the label reveals user names. To avoid that, add a section
 `[file_servers."nfs01:/"]` to the settings, which makes all exports of that host one file server.
 """
+USAGE = """## Usage
+
+`swarmcache_usage_bytes` and `swarmcache_cluster_usage_bytes` count each byte of a cache under one
+`reason`: the first of these that applies. All but `idle` and `overhead` are room that
+[cannot be evicted](../administration/disk-space.md#which-copies-are-evicted).
+"""
+USES = {
+    Use.PINNED: "Copies that a user or the site list has pinned",
+    Use.CLAIMED: "Copies that a running job has got",
+    Use.HELD: "Copies that a Python program holds",
+    Use.IN_USE: "Copies that a process has open, or that a request works on",
+    Use.YOUNG: "Copies that were used within `cache.min_age`",
+    Use.JOB_TREES: "What only the trees of `run --data` have",
+    Use.ADDED: "Files that jobs have written among the copies",
+    Use.UNFINISHED: "Running downloads, with the room that they have reserved",
+    Use.OUTPUTS: "The outputs of `cf -d`",
+    Use.IDLE: "All that may be evicted",
+    Use.OVERHEAD: "The index, directories and links",
+}
 EVICTIONS_AND_FALLBACKS = """## Evictions
 
 The eviction metrics count copies that were removed to make room for others. They show [whether the
@@ -157,6 +177,8 @@ def metrics_page() -> str:
             "## Tracker\n",
             _metrics_table(tracker_metrics(_example(Cluster))),
             TRACKER_NOTES,
+            USAGE,
+            _table(("`reason`", "meaning"), [(f"`{use}`", USES[use]) for use in Use]),
             EVICTIONS_AND_FALLBACKS,
             _table(("`reason`", "meaning"), reasons),
             FALLBACK_NOTES,

@@ -38,10 +38,11 @@ from swarmcache.system.version import software_version
 from swarmcache.values.escapes import escape_controls
 from swarmcache.values.file_servers import metric_label
 from swarmcache.values.units import HostPort
+from swarmcache.values.usage import Use
 
 Describe = Callable[[], Iterable[Metric]]
 
-# How long collected metrics are cached. Collecting blocks the event loop for 20 ms on a tracker
+# How long collected metrics are cached. Collecting blocks the event loop for 0.1 s on a tracker
 # with 10,000 nodes, so a few hundred concurrent scrapes would otherwise make leases expire.
 CACHE_S = 1.0
 
@@ -137,6 +138,8 @@ def daemon_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
         text = "Gossip datagrams rejected. Absent if gossip is turned off."
         yield _by_reason("gossip_datagrams_refused", text, gossip["refused"])
     yield from _disks(status["directories"])
+    text = "Bytes in the cache directories, by the reason for which they are there."
+    yield _usage("usage_bytes", text, [status["usage"]])
 
 
 def _get_durations(durations: Mapping[str, Histogram]) -> Metric:
@@ -192,6 +195,12 @@ def _disks(directories: Sequence[Directory]) -> Iterator[Metric]:
     )
 
 
+def _usage(name: str, text: str, usages: Sequence[Mapping[str, int]]) -> Metric:
+    """The sum of some nodes' usage, with a sample for each reason even if there is no node."""
+    rows = [([use], sum(usage.get(use, 0) for usage in usages)) for use in Use]
+    return _labelled(GaugeMetricFamily, name, text, ["reason"], rows)
+
+
 def tracker_metrics(document: Mapping[str, Any], *, show_paths: bool = False) -> Iterator[Metric]:
     """The metrics for ``TrackerState.status``. ``show_paths``: ``tracker.show_site_paths``."""
     status = cast(Cluster, document)
@@ -203,6 +212,8 @@ def tracker_metrics(document: Mapping[str, Any], *, show_paths: bool = False) ->
     yield _gauge("lost_disk_nodes", "Nodes with a cache directory that is out of use.", lost)
     full = sum(node["disk_full"] for node in status["nodes"])
     yield _gauge("full_disk_nodes", "Nodes whose cache can make no room.", full)
+    text = "The sum of swarmcache_usage_bytes of the connected nodes."
+    yield _usage("cluster_usage_bytes", text, [node["usage"] for node in status["nodes"]])
     yield from _site(status["site"], show_paths=show_paths)
     yield _connections("tracker_connections", status.get("connections", {}))
     yield _gauge("files", "File versions with at least one replica.", statistics["files"])

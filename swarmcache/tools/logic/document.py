@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from swarmcache.engine.logic.tracker.nodes import LOST_S
 from swarmcache.engine.wire.control import EVICTION_AGES_S
+from swarmcache.values.usage import Use, kept_bytes
 
 
 class NodeCondition(StrEnum):
@@ -33,6 +34,7 @@ class NodeRow(Struct, array_like=True, gc=False):
     """One row of the table of nodes.
 
     ``name``: unique among the rows. ``since_at_s``: when the node connected, or when it was lost.
+    ``usage``: its bytes for each of ``Document.uses``; empty if it has reported none.
     """
 
     address: str
@@ -47,6 +49,14 @@ class NodeRow(Struct, array_like=True, gc=False):
     used_bytes: int
     file_count: int
     occupied_bytes: int
+    usage: tuple[int, ...]
+
+
+class UseColumn(Struct, frozen=True):
+    """One reason of ``NodeRow.usage``. ``is_kept``: its room cannot be evicted."""
+
+    name: Use
+    is_kept: bool
 
 
 class FileServerRow(Struct):
@@ -138,3 +148,4 @@ class Document(Struct):
     site: list[SiteRow]
     eviction_ages_s: tuple[int, ...] = EVICTION_AGES_S
     lost_listed_s: float = LOST_S
+    uses: tuple[UseColumn, ...] = tuple(UseColumn(use, kept_bytes({use: 1}) > 0) for use in Use)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import count
+from itertools import count, repeat
 
 from swarmcache.engine.logic.node.session import HEARTBEAT_IDLE_S
 from swarmcache.engine.logic.tracker.nodes import Node
@@ -25,6 +25,7 @@ from swarmcache.tools.logic.history import History, Step
 from swarmcache.tools.logic.version_order import version_order
 from swarmcache.values.file_servers import metric_label
 from swarmcache.values.ids import VersionId
+from swarmcache.values.usage import Use
 
 # A node counts as not responding after this long without a heartbeat.
 OVERDUE_S = 1.5 * HEARTBEAT_IDLE_S
@@ -38,6 +39,7 @@ LOST_WARNING_S = 3600.0
 # Longer than a turn of a write, so the queue is not merely rotating.
 LONG_WAIT_S = 60.0
 
+_USES = tuple(Use)  # an enum is slow to iterate over
 _OF_CONDITION = {
     NodeCondition.LOST: (
         "lost in the last hour",
@@ -57,7 +59,7 @@ _OF_CONDITION = {
     ),
     NodeCondition.DISK_FULL: (
         "with a full cache",
-        "Free space on the disk, remove pins, or raise cache.max_usage.",
+        "Run swarmcache status to see who has the room. Free some, or raise cache.max_usage.",
     ),
 }
 
@@ -154,6 +156,7 @@ class Overview:
             disk.used_bytes,
             disk.file_count,
             disk.occupied_bytes,
+            tuple(map(node.usage.get, _USES, repeat(0))) if node.usage else (),
         )
 
 

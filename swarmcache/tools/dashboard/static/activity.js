@@ -2,11 +2,14 @@
 
 import { byId, choice, empty, html, meter, render } from "./dom.js";
 import { counted, duration, number, size } from "./format.js";
+import { keptReasons } from "./usage.js";
 
 const SLOT_CELLS_MAX = 32;
+const REASONS_MAX = 3;
 
 export function showActivity(data) {
-  render(byId("warnings"), data.warnings.length ? data.warnings.map(warning) : noWarnings());
+  render(byId("warnings"),
+    data.warnings.length ? data.warnings.map((each) => warning(each, data)) : noWarnings());
   const { transfers, transfer_count: count, file_servers: servers } = data;
   render(byId("transfers-note"), count > transfers.length
     ? `The ${transfers.length} largest of ${number(count)}`
@@ -26,7 +29,9 @@ const noWarnings = () =>
     html("span", { class: "sign", "aria-hidden": true }, "✓"),
     html("p", {}, html("strong", {}, "No warnings")));
 
-function warning({ title, advice, subjects, count, severe, condition }) {
+function warning({ title, advice, subjects, count, severe, condition }, { nodes, uses }) {
+  const reasons = condition === "disk_full"
+    && keptReasons(nodes.filter((node) => node.condition === condition), uses, REASONS_MAX);
   const more = count > subjects.length ? ` and ${number(count - subjects.length)} more` : "";
   const names = subjects.map((name, index) =>
     [index > 0 && ", ", html("bdi", { class: "name" }, name)]);
@@ -34,6 +39,7 @@ function warning({ title, advice, subjects, count, severe, condition }) {
     html("span", { class: "sign", role: "img", "aria-label": severe ? "Error" : "Warning" }, "!"),
     html("p", {},
       html("span", {}, html("strong", {}, title), count > 0 && [": ", names, more]),
+      reasons && html("span", {}, `Not evictable there: ${reasons}.`),
       html("span", { class: "muted" }, advice)),
     condition && choice(condition, undefined, "Show nodes"));
 }

@@ -3,6 +3,7 @@
 import { choose, chosen } from "./choices.js";
 import { byId, choice, empty, html, meter, onChoice, render } from "./dom.js";
 import { duration, number, size } from "./format.js";
+import { keptBytes, keptReasons, showUsage, useMeanings } from "./usage.js";
 
 const PAGE_ROWS = 25;
 // In the order of the State column.
@@ -30,6 +31,8 @@ const MEANINGS = {
 const COLUMN_MEANINGS = {
   name: "The host's name, with the daemon's address if several daemons have that name",
   condition: "The first of the states that applies",
+  kept: "The room that cannot be evicted, and its largest reason. For all reasons of a node,"
+    + " filter by its address",
   disk: "Use%, Used and Size of df, over the cache's disks. Blocks that are reserved for root"
     + " count as neither used nor free",
   used: "What the copies take, with the room that is reserved for downloads",
@@ -65,6 +68,12 @@ const numberColumn = (title, field, format) => ({
 const COLUMNS = {
   name: { ...textColumn("Node", "name"), cell: ({ name }) => html("bdi", { class: "name" }, name) },
   condition: { title: "State", key: (node) => ORDER.indexOf(node.condition), cell: badge },
+  kept: {
+    title: "Not evictable",
+    key: (node) => keptBytes([node], data.uses),
+    cell: kept,
+    largestFirst: true,
+  },
   disk: { title: "Disk in use", key: fullness, cell: disk, largestFirst: true },
   used: numberColumn("Cached", "used_bytes", size),
   free: numberColumn("Free", "free_bytes", size),
@@ -86,16 +95,23 @@ let data;
 // An array of the document as an object. The order is that of NodeRow in document.py.
 export function parseNode(row) {
   const [address, name, rack, version, condition, is_connected, since_at_s, ...disk] = row;
-  const [capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes] = disk;
+  const [capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes, usage] = disk;
   return {
     address, name, rack, version, condition, is_connected, since_at_s,
-    capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes,
+    capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes, usage,
   };
 }
 
 function badge({ condition }) {
   const { label, kind } = CONDITIONS[condition];
   return html("span", { class: `badge ${kind}`, title: MEANINGS[condition] }, label);
+}
+
+function kept(node) {
+  if (!node.usage.length) return "–";
+  const reason = keptReasons([node], data.uses, 1);
+  const total = size(keptBytes([node], data.uses));
+  return [total, reason && html("span", { class: "muted" }, ` (${reason})`)];
 }
 
 function disk(node) {
@@ -144,6 +160,7 @@ onChoice(byId("warnings"), (condition) => {
 const explained = (term, meaning) => [html("dt", {}, term), html("dd", {}, meaning)];
 render(byId("column-meanings"),
   Object.entries(COLUMNS).map(([name, { title }]) => explained(title, COLUMN_MEANINGS[name])));
+render(byId("use-meanings"), useMeanings.map(([label, meaning]) => explained(label, meaning)));
 render(byId("state-meanings"),
   ORDER.map((condition) => explained(badge({ condition }), MEANINGS[condition])));
 
@@ -155,6 +172,7 @@ export function showNodes(latest) {
   const lastPage = Math.max(Math.ceil(nodes.length / PAGE_ROWS) - 1, 0);
   view.page = Math.max(Math.min(view.page, lastPage), 0);
   const first = view.page * PAGE_ROWS;
+  showUsage(nodes, data.uses);
   showTable(nodes.slice(first, first + PAGE_ROWS));
   render(byId("node-footer"), nodes.length ? pager(first, nodes.length, lastPage) : noNodes());
 }

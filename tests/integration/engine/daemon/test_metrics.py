@@ -16,6 +16,7 @@ from swarmcache.engine.net.metrics import CACHE_S, serving_metrics
 from swarmcache.errors import LocalError
 from swarmcache.system.clock import now_s
 from swarmcache.values.units import HostPort
+from swarmcache.values.usage import Use
 from testbed.box import wait_until
 from tests.support.engine.daemon.metrics import SECRET_NAME, figures, metrics_url
 from tests.support.local_daemons import LocalDaemons
@@ -70,6 +71,34 @@ def test_tracker_and_daemons_export_their_counters(local: LocalDaemons, tmp_path
     documented = set(re.findall(r"`(swarmcache_\w+)`", (DOCS / "reference/metrics.md").read_text()))
     exported = {name for server in (a, tracker) for name in family_names(server)}
     assert documented == {name for name in exported if name.startswith("swarmcache_")}
+
+
+@pytest.mark.slow
+def test_each_daemon_exports_its_usage_by_reason_and_the_tracker_their_sum(local, tmp_path):
+    source = tmp_path / SECRET_NAME
+    source.write_bytes(b"x" * (2 << 20))
+    tracker = local.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
+
+    def usage(server, name):
+        samples = figures(server).items()
+        return {key.split()[1]: value for key, value in samples if key.startswith(f"{name} ")}
+
+    def of_cluster():
+        return usage(tracker, "swarmcache_cluster_usage_bytes")
+
+    assert of_cluster() == dict.fromkeys(Use, 0)
+
+    pinned_bytes = 0
+    for name in "ab":
+        node = local.start_daemon(name, "[daemon]\nmetrics = '127.0.0.1:0'\n")
+        node.get(source)
+        assert node.run("pin", source).returncode == 0
+        own_bytes = node.status()["node"]["usage"]["pinned"]
+        exported = usage(node, "swarmcache_usage_bytes")
+        assert exported.keys() == set(Use) and exported["pinned"] == own_bytes >= 2 << 20
+        pinned_bytes += own_bytes
+
+    wait_until(lambda: of_cluster()["pinned"] == pinned_bytes, 60, "the heartbeats")
 
 
 @pytest.mark.slow
