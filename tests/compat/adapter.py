@@ -30,7 +30,6 @@ from swarmcache.engine.wire import control, local, noise, relay, status
 from swarmcache.engine.wire import directories as trees
 from swarmcache.engine.wire.auth import Acceptor, ClusterKey, Initiator, Keyring, Release
 from swarmcache.engine.wire.control import NodeAddress
-from swarmcache.engine.wire.path_digests import path_digest
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.inputs.archives.variants import extraction_name
 from swarmcache.inputs.buckets import objects, urls
@@ -205,10 +204,6 @@ def resolve_hub_name(name, environ):
     """The commit, and the variables that ``run`` adds to those of its job."""
     pinned = hub_jobs.pin(name.encode(), environ)
     return pinned.commit, hub_jobs.job_variables([pinned], None, environ)
-
-
-def digest_of_path(path):
-    return path_digest(path)
 
 
 def keyring(encryption):

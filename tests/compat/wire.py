@@ -113,7 +113,6 @@ def transfers():
             "group": group((100, 200_000, 70_000, 5, 262_143, 262_144, 7, 600_000)),
             "split_group": group((100, 1 << 20, 600_000, 800_000), split=True),
             "chunk_mask": chunks.mask_to_bytes(chunks.mask_of([0, 3, 17])),
-            "path_digest": adapter.digest_of_path(b"/nfs/corpus/"),
         }
     )
 

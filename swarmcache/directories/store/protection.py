@@ -166,7 +166,7 @@ class Protection:
             if record.user not in users:
                 continue
             if disk not in look:
-                look[disk] = disk._used_paths(named=named)
+                look[disk] = disk.used_paths(named=named)
 
             large_paths = [large.copy for large in record.large_files.values()]
             if any(path in look[disk] for path in (disk._copy_path(cached), *large_paths)):
@@ -180,7 +180,8 @@ class Protection:
         ids_above = {directory_id(record.user, path) for path in with_ancestors(record.root)}
         return any(key in self._copies for key in ids_above & directory_ids)
 
-    def _used_paths(self, *, named: bool) -> UsedPaths:
+    def used_paths(self, *, named: bool) -> UsedPaths:
+        """The paths of this disk that processes use; see ``paths_in_use``."""
         file_system = self._replicas.use_check.file_system
         with disk_errors("find out which directories are in use"):
             return paths_in_use(self._replicas.root.path, file_system, named=named)

@@ -50,6 +50,20 @@ class Stay(NamedTuple):
         """``force`` overrides pins and claims."""
         return self.reasons <= ({Reason.PINNED, Reason.CLAIMED} if force else set())
 
+    def of(self, uid: int) -> Stay:
+        """What keeps one user's link. Use and youth count, since they are known only per file."""
+        pinned_by = self.pinned_by & {uid}
+        held_by = {job for job in self.held_by if job.uid == uid}
+        claimed_by = {job for job in self.claimed_by if job.uid == uid}
+        of_others = {
+            Reason.PART: True,
+            Reason.HELD: self.held_by and not held_by,
+            Reason.CLAIMED: not claimed_by,
+            Reason.PINNED: not pinned_by,
+        }
+        reasons = {reason for reason in self.reasons if not of_others.get(reason)}
+        return Stay(reasons, pinned_by, held_by, claimed_by)
+
 
 class Stays:
     """The reasons of one disk's copies. For one search or page, since it remembers some.

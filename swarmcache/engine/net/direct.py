@@ -18,13 +18,7 @@ from swarmcache.engine.config import Config
 from swarmcache.engine.net.lifecycle import cluster_keyring
 from swarmcache.engine.net.link import client_session
 from swarmcache.engine.net.rpc import NodeReply, Rpc, ask_each, remote_pages
-from swarmcache.engine.wire.control import (
-    Status,
-    StatusRequest,
-    SurveyReplicas,
-    decode_from_tracker,
-)
-from swarmcache.engine.wire.path_digests import path_digest
+from swarmcache.engine.wire.control import AdminQuery, Status, StatusRequest, decode_from_tracker
 from swarmcache.engine.wire.status import Cluster
 from swarmcache.errors import BadMessage, PeerHangs
 from swarmcache.values.units import HostPort
@@ -71,20 +65,19 @@ async def _tracker_status(config: Config) -> Cluster:
     return cast(Cluster, reply.cluster)
 
 
-def survey_replicas(
-    config: Config, nodes: list[str], paths: list[bytes], on_reply: Callable[[NodeReply], None]
+def ask_nodes(
+    config: Config, nodes: list[str], query: AdminQuery, on_reply: Callable[[NodeReply], None]
 ) -> None:
-    """Ask daemons for their replicas at or below these paths. Blocks. Raises ConfigError."""
-    query = SurveyReplicas([path_digest(path) for path in paths])
+    """Send an admin's query to daemons. Blocks. Raises ConfigError."""
 
     async def deliver(reply: NodeReply) -> None:
         on_reply(reply)
 
-    async def survey() -> None:
+    async def ask() -> None:
         async with direct_rpc(config) as rpc:
-            await ask_each(nodes, partial(remote_pages, rpc, query), deliver)
+            await ask_each(nodes, query, partial(remote_pages, rpc), deliver)
 
-    asyncio.run(survey())
+    asyncio.run(ask())
 
 
 @asynccontextmanager

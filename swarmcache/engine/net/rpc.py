@@ -19,33 +19,27 @@ from aiohttp import web
 from swarmcache.engine.net.link import Link, Reject, connect_to_node, serve
 from swarmcache.engine.wire.auth import Keyring, Purpose
 from swarmcache.engine.wire.control import (
-    ForgetReplicas,
+    AdminPage,
+    AdminQuery,
+    Answered,
     GoOn,
     Message,
     NodeAddress,
-    ReplicasForgotten,
-    ReplicasSurveyed,
+    ReportUsage,
     SurveyFailed,
-    SurveyReplicas,
     decode_to_admin,
     encode,
 )
-from swarmcache.engine.wire.local import (
-    KnownReplica,
-    NodeForgot,
-    NodeReplicas,
-    NodeSilent,
-    NotForgotten,
-)
+from swarmcache.engine.wire.local import NodePage, NodeSilent
 from swarmcache.errors import PeerUnavailable, SwarmcacheError
 from swarmcache.system.service.event_loop import Spawn
 
 Incoming = TypeVar("Incoming")
 CALLS_MAX = 32  # concurrent, per request
 PAGE_MAX_S = 30.0  # a page is only a few files, but the disk may be busy
+USAGE_MAX_S = 3.0  # for all of an answer from a node's memory; allows for one lost SYN
 
-Query: TypeAlias = SurveyReplicas | ForgetReplicas
-NodeReply: TypeAlias = NodeReplicas | NodeForgot | NodeSilent
+NodeReply: TypeAlias = NodePage | NodeSilent
 
 
 class Channel(Generic[Incoming]):
@@ -175,22 +169,23 @@ class Rpc:
 
 async def ask_each(
     nodes: Iterable[str],
-    pages_of: Callable[[str], AsyncIterator[NodeReply]],
+    query: AdminQuery,
+    pages_of: Callable[[AdminQuery, str], AsyncIterator[AdminPage]],
     deliver: Callable[[NodeReply], Awaitable[None]],
 ) -> None:
     """Deliver the pages of all nodes, one at a time. Those of a node that fails end with
     ``NodeSilent``.
 
     This is the calling side of the ``admin`` RPC, which ``tools/cache/admin_handler.py`` describes
-    and serves. With it, ``replicas`` lists and ``forget`` removes the replicas of other nodes. A
-    node answers in *pages*, and sends the next one after ``GoOn``.
+    and serves. A node answers in *pages*, and sends the next one after ``GoOn``.
     """
     calls, delivering = asyncio.Semaphore(CALLS_MAX), asyncio.Lock()
 
     async def replies_of(node: str) -> AsyncIterator[NodeReply]:
+        pages = pages_of(query, node)
         try:
-            async for page in pages_of(node):
-                yield page
+            async for page in _in_time(pages) if isinstance(query, ReportUsage) else pages:
+                yield NodePage(node, page)
         except SwarmcacheError as error:
             yield NodeSilent(node, str(error))
 
@@ -205,29 +200,23 @@ async def ask_each(
             group.create_task(relay(node))
 
 
-async def remote_pages(rpc: Rpc, query: Query, node: str) -> AsyncIterator[NodeReply]:
+async def _in_time(pages: AsyncIterator[AdminPage]) -> AsyncIterator[AdminPage]:
+    """All pages of a short answer, or none. Raises RemoteError."""
+    try:
+        async with asyncio.timeout(USAGE_MAX_S):
+            answer = [page async for page in pages]
+    except TimeoutError as error:
+        raise PeerUnavailable(f"it has not answered within {USAGE_MAX_S:g} s") from error
+    for page in answer:
+        yield page
+
+
+async def remote_pages(rpc: Rpc, query: AdminQuery, node: str) -> AsyncIterator[AdminPage]:
     """Send a query to one node, and yield the pages of its answer. Raises RemoteError."""
     async with rpc.call(node, "admin", decode_to_admin) as channel:
         channel.send(query)
-        while True:
-            message = await channel.receive(PAGE_MAX_S)
+        while not isinstance(message := await channel.receive(PAGE_MAX_S), Answered):
             if isinstance(message, SurveyFailed):
                 raise PeerUnavailable(message.reason)
-            yield _reply(node, message)
-            if message.last:
-                return
+            yield message
             channel.send(GoOn())
-
-
-def _reply(node: str, message: ReplicasSurveyed | ReplicasForgotten) -> NodeReply:
-    """Convert a page from the protocol between nodes to that between client and daemon."""
-    if isinstance(message, ReplicasForgotten):
-        kept = [NotForgotten(each.version_id.hex(), each.why) for each in message.kept]
-        return NodeForgot(node, message.dropped, message.dropped_bytes, kept)
-    return NodeReplicas(
-        node,
-        [
-            KnownReplica(each.version_id.hex(), each.size_bytes, each.idle_s)
-            for each in message.replicas
-        ],
-    )

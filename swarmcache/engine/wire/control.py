@@ -2,8 +2,8 @@
 
 Messages are msgpack maps with a ``type`` tag, and decoding validates every field. A change of their
 format needs a new ``NETWORK_PROTOCOL``. Files are named by their 32-byte ``VersionId``. A file's
-path crosses the network only in ``PlaceReplica``, whose receiver cannot learn it otherwise, and in
-``SiteCopy``.
+path crosses the network only in ``PlaceReplica``, whose receiver cannot learn it otherwise, in
+``SiteCopy``, and in an admin's queries and their replies.
 
 Chunk bit masks are little-endian bytes (``chunks.mask_to_bytes``).
 
@@ -44,8 +44,10 @@ PACK_GROUPS_MAX = 12
 FIND_MAX = 64
 WANTED_PACKS_MAX = 8  # a donor examines their 4,000 files within ``get.stall``, even on a hard disk
 PATH_MAX_BYTES = 4096
-# The most paths in an admin request, and replicas in one reply.
-DIGESTS_MAX = 1024
+# The most paths and users in an admin's query, and items in one page of the reply.
+PATHS_MAX = 8
+USERS_MAX = 16
+USER_NAME_MAX = 64
 SURVEYED_MAX = 1024
 # The most pending ``PlaceReplica`` on a connection: the size of one client request.
 PLACED_AT_ONCE_MAX = 16
@@ -66,10 +68,6 @@ EVICTION_AGES_S = (60, 600, 3600, 3 * 3600, 12 * 3600, 86400, 7 * 86400, 30 * 86
 
 WireVersionId = Annotated[VersionId, Meta(min_length=32, max_length=32)]
 WireDigest = Annotated[Digest, Meta(min_length=32, max_length=32)]
-# ``path_digests.path_digest``
-PathDigests = Annotated[
-    list[Annotated[bytes, Meta(min_length=32, max_length=32)]], Meta(max_length=DIGESTS_MAX)
-]
 # Differs from the length of a version id, because both are tickets in the same slot ledger.
 WRITE_ID_BYTES = 16
 WriteId = Annotated[bytes, Meta(min_length=WRITE_ID_BYTES, max_length=WRITE_ID_BYTES)]
@@ -87,6 +85,13 @@ Port = Annotated[int, Meta(gt=0, lt=65536)]
 SlotsMax = Annotated[dict[Name, Positive], Meta(max_length=FILE_SERVERS_MAX)]
 Progress = Annotated[dict[WireVersionId, Percent], Meta(max_length=PROGRESS_MAX)]
 Mask = Annotated[bytes, Meta(max_length=MESSAGE_MAX_BYTES // 4)]
+SelectedPaths = Annotated[
+    list[Annotated[bytes, Meta(min_length=1, max_length=PATH_MAX_BYTES)]],
+    Meta(max_length=PATHS_MAX),
+]
+SelectedUsers = Annotated[
+    list[Annotated[str, Meta(min_length=1, max_length=USER_NAME_MAX)]], Meta(max_length=USERS_MAX)
+]
 
 
 class Message(Struct, tag_field="type", omit_defaults=True):
@@ -187,19 +192,40 @@ class ReplicaPlace(Struct, frozen=True):
     linked: bool
 
 
+class ReplicaUser(Struct, frozen=True, omit_defaults=True):
+    """A user who has or keeps a replica, and why it stays for that user. ``job``: for display."""
+
+    user: Name
+    use: Use
+    job: Name = ""
+
+
 class HeldReplica(Struct, frozen=True):
     """A replica that a node holds. ``idle_s`` is the time since its last use."""
 
     version_id: WireVersionId
+    path: bytes
     size_bytes: Count
     idle_s: float
+    users: list[ReplicaUser]
 
 
 class KeptReplica(Struct, frozen=True):
-    """A replica that a node did not remove, with a reason for display."""
+    """A file or directory that a node did not remove.
 
-    version_id: WireVersionId
-    why: Name
+    ``by``, for display: the job that keeps it, or who has pinned it besides the selected user.
+    """
+
+    path: bytes
+    use: Use
+    by: Name = ""
+
+
+class UserUsage(Struct, frozen=True):
+    """One user's bytes on a node. What belongs to no user has an empty name."""
+
+    user: Name
+    usage: dict[Use, Count]
 
 
 class SnapshotId(Struct, frozen=True):
@@ -781,25 +807,34 @@ class FilesOffered(Message, tag="files_offered"):
 
 
 class SurveyReplicas(Message, tag="survey_replicas"):
-    """Asks for all replicas of sources at or below these paths, or of all sources if there are
-    none.
+    """Asks for these users' replicas of sources at or below these paths. An empty list means all.
 
-    The reply is a series of ``ReplicasSurveyed``, ending with ``last``.
+    The reply is a series of ``ReplicasSurveyed``, and then ``Answered``.
     """
 
-    paths: PathDigests = []
+    paths: SelectedPaths = []
+    users: SelectedUsers = []
 
 
 class ForgetReplicas(Message, tag="forget_replicas"):
     """Remove these replicas if they have been unused for ``unused_s`` (None: the node's minimum age
-    for eviction). Replicas in use stay, and so do pinned ones unless ``force`` is set.
+    for eviction). Replicas in use stay, and so do pinned and claimed ones unless ``force`` is set.
+    With ``users``, what other users have of them stays.
 
-    The reply is a series of ``ReplicasForgotten``, ending with ``last``.
+    The reply is a series of ``ReplicasForgotten``, and then ``Answered``.
     """
 
-    paths: PathDigests = []
+    paths: SelectedPaths = []
+    users: SelectedUsers = []
     unused_s: Annotated[float, Meta(ge=0)] | None = None
     force: bool = False
+
+
+class ReportUsage(Message, tag="report_usage"):
+    """Asks for the node's usage as last measured.
+
+    The reply is a series of ``UsageReported``, and then ``Answered``.
+    """
 
 
 class GoOn(Message, tag="go_on"):
@@ -810,7 +845,6 @@ class ReplicasSurveyed(Message, tag="replicas_surveyed"):
     """One page of the reply to ``SurveyReplicas``."""
 
     replicas: Annotated[list[HeldReplica], Meta(max_length=SURVEYED_MAX)] = []
-    last: bool = False
 
 
 class ReplicasForgotten(Message, tag="replicas_forgotten"):
@@ -819,7 +853,16 @@ class ReplicasForgotten(Message, tag="replicas_forgotten"):
     dropped: Count = 0
     dropped_bytes: Count = 0
     kept: Annotated[list[KeptReplica], Meta(max_length=SURVEYED_MAX)] = []
-    last: bool = False
+
+
+class UsageReported(Message, tag="usage_reported"):
+    """One page of the reply to ``ReportUsage``."""
+
+    users: Annotated[list[UserUsage], Meta(max_length=SURVEYED_MAX)] = []
+
+
+class Answered(Message, tag="answered"):
+    """Ends a complete reply."""
 
 
 class SurveyFailed(Message, tag="survey_failed"):
@@ -935,8 +978,10 @@ FromTracker = (
 )
 BetweenNodes = Have | Gone
 AboutReplicas = FindReplicas | ReplicasFound
-FromAdmin = SurveyReplicas | ForgetReplicas | GoOn
-ToAdmin = ReplicasSurveyed | ReplicasForgotten | SurveyFailed
+AdminQuery = SurveyReplicas | ForgetReplicas | ReportUsage
+AdminPage = ReplicasSurveyed | ReplicasForgotten | UsageReported
+FromAdmin = AdminQuery | GoOn
+ToAdmin = AdminPage | Answered | SurveyFailed
 FromPlaced = Placing | ReplicaPlaced | NotPlaced
 
 Decoded = TypeVar("Decoded")

@@ -82,22 +82,30 @@ class PrefetchedFile(PathKeys):
     reason: str  # the cause of a failure; otherwise empty
 
 
-class ReplicatedFile(TypedDict):
+class Holder(TypedDict):
+    """A user who has or keeps a file on one node."""
+
+    node: str  # the node's host name; its address if two nodes share a name
+    user: str  # the user's name; ``site.paths`` for a pin of the site list, or empty for no user
+    reason: str  # ``pinned``, ``claimed``, ``held``, ``in_use``, ``young`` or ``idle``
+    job: str  # the job that has claimed or holds it, such as ``job 4711``; otherwise empty
+
+
+class ReplicatedFile(PathKeys):
     """One version of a file, with the nodes that have it."""
 
     version_id: str  # identifies the cached state of the original, in hex
-    path: str | None  # the real path of the original; null if no node has told it
-    path_base64: NotRequired[str]  # the exact bytes of ``path``, if they are not UTF-8
     size_bytes: int  # the size of the file
     idle_s: float  # the time since its last use on any node
     nodes: list[str]  # the nodes' host names; their addresses if two nodes share a name
+    holders: list[Holder]  # who has it on each node, and why it stays there
 
 
 class ForgottenFiles(TypedDict):
     """What one node has removed."""
 
     node: str  # the node's host name; its address if two nodes share a name
-    dropped: int  # the number of files that it has removed
+    dropped: int  # the number of files that it has removed; with ``--user``, for those users
     dropped_bytes: int  # their total size
     kept: int  # the number of selected files that it could not remove, such as pinned ones
 
@@ -134,6 +142,30 @@ class Diagnosis(TypedDict):
     notes: list[Finding]  # remarks, and warnings about other nodes
 
 
+class UserShare(TypedDict):
+    """The bytes of one user on one node."""
+
+    node: str  # the node's address, as ``HOST:PORT``
+    user: str  # the user's name; empty for what belongs to no user, such as the site list
+    usage: dict[str, int]  # the bytes, by reason
+    kept_bytes: int  # the part that cannot be evicted
+
+
+class SilentNode(TypedDict):
+    """A node that has not answered."""
+
+    node: str  # the node's address, as ``HOST:PORT``
+    reason: str  # the cause
+
+
+class Users(TypedDict):
+    """Who has the room in the caches, as the nodes have told on request."""
+
+    shares: list[UserShare]  # the one with the most ``kept_bytes`` comes first
+    silent: list[SilentNode]  # the nodes that were asked in vain
+    unasked: int  # the number of nodes for which no time was left; those that keep least
+
+
 class Status(TypedDict):
     """The state of this node and of the cluster."""
 
@@ -142,6 +174,7 @@ class Status(TypedDict):
     reason: str  # why ``cluster`` is null; otherwise empty
     members: list[Member] | None  # all nodes as gossip knows them; null without gossip or daemon
     kept_cache: NotRequired[Directory]  # on a host without a daemon: what ``--keep-cache`` has left
+    users: NotRequired[Users]  # only for an admin on the tracker's host
 
 
 class Update(TypedDict):

@@ -1,141 +1,166 @@
-"""Lists or removes replicas on many nodes, for root or the daemon's user.
+"""Answers an admin's queries: those of ``replicas`` and ``forget``, and ``status``'s about users.
 
-The local daemon calls each named node. These trust it as they trust any authenticated node, and
-each decides what it may remove. Paths travel as hashes, which every node matches against its own
-index, so neither a global index nor the source is needed. Replies are paged with backpressure: a
-node sends the next page only after the client has read the previous one.
+A query comes from the local client of root or the daemon's user, or from a holder of the cluster's
+secret: another daemon that relays it, or a command on the head. Each node matches the paths against
+its own index and decides what it may remove, so neither a global index nor the source is needed.
+Replies are paged with backpressure: a node sends the next page only after the client has read the
+previous one.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from functools import partial
-from typing import TypeAlias
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from typing import TypeVar
+
+import msgspec
 
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.engine.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.engine.daemon.transfers.files import FileTransfers
-from swarmcache.engine.net.rpc import Channel, NodeReply, Query, ask_each, remote_pages
+from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
+from swarmcache.engine.net.rpc import Channel, NodeReply, ask_each, remote_pages
 from swarmcache.engine.store.cache_listing import Forgotten
-from swarmcache.engine.store.index.rows import Surveyed
+from swarmcache.engine.store.survey import Survey
 from swarmcache.engine.wire.control import (
+    MESSAGE_MAX_BYTES,
+    SURVEYED_MAX,
+    AdminPage,
+    AdminQuery,
+    Answered,
     ForgetReplicas,
     FromAdmin,
     GoOn,
-    HeldReplica,
-    KeptReplica,
     ReplicasForgotten,
     ReplicasSurveyed,
+    ReportUsage,
     SurveyFailed,
     SurveyReplicas,
+    UsageReported,
+    UserUsage,
     decode_from_admin,
 )
-from swarmcache.engine.wire.local import (
-    AboutNodes,
-    ForgetOn,
-    KnownReplica,
-    NodeForgot,
-    NodeReplicas,
-    NotForgotten,
-)
-from swarmcache.engine.wire.path_digests import PathMatcher, path_digest
+from swarmcache.engine.wire.local import AskNodes
 from swarmcache.errors import BadMessage, LocalError
 from swarmcache.tools.cache.unfinished import UnfinishedFiles
-from swarmcache.values.ids import VersionId
+from swarmcache.values.paths import is_within
+from swarmcache.values.usage import Use
 
-Page: TypeAlias = list[Surveyed] | Forgotten
+PAGE_BYTES = MESSAGE_MAX_BYTES // 4  # plus one item
+
+Item = TypeVar("Item")
 
 
 class AdminHandler:
     """Handles the local request and serves the ``admin`` RPC."""
 
     def __init__(
-        self, context: Context, transfers: FileTransfers, on_forgotten: Callable[[], None]
+        self, context: Context, transfers: FileTransfers, maintenance: Maintenance
     ) -> None:
-        self._on_forgotten = on_forgotten
+        self._maintenance = maintenance
         self._transfers = transfers
         self._context = context
         context.rpc.serve("admin", decode_from_admin, self._serve)
 
-    async def handle(self, connection: LocalConnection, request: AboutNodes, _: list[int]) -> None:
+    async def handle(self, connection: LocalConnection, request: AskNodes, _: list[int]) -> None:
         if not is_admin(connection.user):
             raise LocalError("only root and the daemon's own user may do that")
         cancel_on_disconnect(connection)
-        digests = [path_digest(path) for path in request.paths]
-        query: Query = SurveyReplicas(digests)
-        if isinstance(request, ForgetOn):
-            query = ForgetReplicas(digests, request.unused_s, request.force)
 
         async def send(reply: NodeReply) -> None:
             connection.send(reply)
             await connection.drained()
 
-        nodes = request.nodes or [self._context.address.node]
-        await ask_each(nodes, partial(self._pages, query), send)
+        await ask_each(request.nodes, request.query, self._pages, send)
 
-    def _pages(self, query: Query, node: str) -> AsyncIterator[NodeReply]:
+    def _pages(self, query: AdminQuery, node: str) -> AsyncIterator[AdminPage]:
         if node == self._context.address.node:
-            return (_own_answer(node, page) async for page in self._own_pages(query))
+            return self._own_pages(query)
         return remote_pages(self._context.rpc, query, node)
 
     async def _serve(self, channel: Channel[FromAdmin]) -> None:
-        """Answer another node's query, one page at a time."""
+        """Answer a query from another host, one page at a time."""
         query = await channel.receive()
         if isinstance(query, GoOn):
             raise BadMessage("expected a query about replicas")
         try:
             async for page in self._own_pages(query):
-                channel.send(_message(page))
+                channel.send(page)
                 await channel.receive()  # any message asks for the next page
         except LocalError as error:
             channel.send(SurveyFailed(str(error)[:1024]))
         else:
-            forgets = isinstance(query, ForgetReplicas)
-            channel.send(ReplicasForgotten(last=True) if forgets else ReplicasSurveyed(last=True))
+            channel.send(Answered())
 
-    async def _own_pages(self, query: Query) -> AsyncIterator[Page]:
-        """List or remove this node's matching replicas, a page at a time. Raises LocalError."""
-        cache, matches = self._context.cache, PathMatcher(query.paths).matches
-        pages: Iterator[Page]
-        if isinstance(query, ForgetReplicas):
-            force = query.force is True
-            unfinished = UnfinishedFiles(self._context, self._transfers, even_pinned=force)
-            yield await unfinished.forget(matches, query.unused_s)
-            pages = cache.forget(matches, query.unused_s, force=force)
-        else:
-            pages = cache.survey(matches)
+    def _own_pages(self, query: AdminQuery) -> AsyncIterator[AdminPage]:
+        """This node's answer. Iterating raises LocalError."""
+        match query:
+            case SurveyReplicas():
+                return self._survey(query)
+            case ForgetReplicas():
+                return self._forget(query)
+            case ReportUsage():
+                return self._usage()
 
+    async def _survey(self, query: SurveyReplicas) -> AsyncIterator[AdminPage]:
+        pages = Survey(self._context.cache.disks, _matcher(query.paths), query.users).pages()
+        async for page in self._from_disk(pages):
+            for replicas in fitting(page):
+                yield ReplicasSurveyed(replicas)
+
+    async def _forget(self, query: ForgetReplicas) -> AsyncIterator[AdminPage]:
+        try:
+            for name in dict.fromkeys(query.users) or [None]:
+                async for page in self._forget_for(name, query):
+                    first, *rest = fitting(page.kept)
+                    yield ReplicasForgotten(page.dropped, page.dropped_bytes, first)
+                    for kept in rest:
+                        yield ReplicasForgotten(kept=kept)
+        finally:
+            self._maintenance.sweep_soon()
+            self._maintenance.usage.invalidate()
+        await self._maintenance.usage.current()  # so that the admin's next command shows the result
+
+    async def _forget_for(
+        self, name: str | None, query: ForgetReplicas
+    ) -> AsyncIterator[Forgotten]:
+        """Remove the selected copies of one user, or (None) of all."""
+        context, matches = self._context, _matcher(query.paths)
+        even_pinned = query.force and name is None  # the pin may be another user's
+        unfinished = UnfinishedFiles(context, self._transfers, even_pinned=even_pinned)
+        yield await unfinished.forget(matches, name, query.unused_s)
+
+        user = None if name is None else await context.on_disk(context.cache.user_named, name)
+        pages = context.cache.forget(matches, query.unused_s, force=query.force, user=user)
+        async for page in self._from_disk(pages):
+            yield page
+
+    async def _usage(self) -> AsyncIterator[AdminPage]:
+        """The last measurement, so that no disk can delay the answer."""
+        users: dict[str, dict[Use, int]] = {}
+        for (user, use), size_bytes in self._maintenance.usage.latest.items():
+            users.setdefault(user, {})[use] = size_bytes
+        for some in fitting(UserUsage(*item) for item in users.items()):
+            yield UsageReported(some)
+
+    async def _from_disk(self, pages: Iterator[Item]) -> AsyncIterator[Item]:
         while (page := await self._context.on_disk(next, pages, None)) is not None:
             yield page
-        if isinstance(query, ForgetReplicas):
-            self._on_forgotten()
 
 
-def _message(page: Page) -> ReplicasSurveyed | ReplicasForgotten:
-    """A page for another node. It contains no paths."""
-    if isinstance(page, Forgotten):
-        kept = [KeptReplica(VersionId(file.version_id), why) for file, why in page.kept]
-        return ReplicasForgotten(page.dropped, page.dropped_bytes, kept)
-    return ReplicasSurveyed(
-        [HeldReplica(VersionId(file.version_id), file.size_bytes, _idle_s(file)) for file in page]
-    )
+def _matcher(paths: Sequence[bytes]) -> Callable[[bytes], bool]:
+    """The test for a source at or below one of these paths. Without any, all sources pass."""
+    return lambda source: not paths or any(is_within(source, path) for path in paths)
 
 
-def _own_answer(node: str, page: Page) -> NodeReply:
-    """Turn one of this node's pages into a reply for the local client, with paths."""
-    if isinstance(page, Forgotten):
-        kept = [NotForgotten(file.version_id.hex(), why, file.path) for file, why in page.kept]
-        return NodeForgot(node, page.dropped, page.dropped_bytes, kept)
-    return NodeReplicas(
-        node,
-        [
-            KnownReplica(file.version_id.hex(), file.size_bytes, _idle_s(file), file.path)
-            for file in page
-        ],
-    )
-
-
-def _idle_s(found: Surveyed) -> float:
-    return round(max(time.time() - found.last_used_s, 0.0), 3)
+def fitting(items: Iterable[Item]) -> Iterator[list[Item]]:
+    """Divide items into lists that each fit into a message. No items give one empty list."""
+    page: list[Item] = []
+    size_bytes = 0
+    for item in items:
+        if size_bytes >= PAGE_BYTES or len(page) == SURVEYED_MAX:
+            yield page
+            page, size_bytes = [], 0
+        page.append(item)
+        size_bytes += len(msgspec.msgpack.encode(item))
+    yield page

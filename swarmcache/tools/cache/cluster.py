@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import os
 import tomllib
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from swarmcache.engine.client import cache_client, threads
+from swarmcache.engine.client import threads
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import real_path_of
-from swarmcache.engine.commands.head_advice import referring_to_nodes
 from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption, real_paths
 from swarmcache.engine.terminal.output import (
     ExitStatus,
@@ -27,29 +27,30 @@ from swarmcache.engine.terminal.output import (
     shown_path,
 )
 from swarmcache.engine.wire import json_output
-from swarmcache.engine.wire.local import (
-    NODES_MAX,
+from swarmcache.engine.wire.control import (
     PATHS_MAX,
-    AboutNodes,
-    ForgetOn,
-    NodeForgot,
-    NodeReplicas,
-    NodeSilent,
-    ReplicasOn,
-    decode_node_answer,
-    encode_request,
+    USER_NAME_MAX,
+    USERS_MAX,
+    AdminPage,
+    AdminQuery,
+    ForgetReplicas,
+    KeptReplica,
+    ReplicasForgotten,
+    ReplicasSurveyed,
+    ReplicaUser,
+    SurveyReplicas,
 )
+from swarmcache.engine.wire.local import NodeSilent
 from swarmcache.errors import DaemonUnavailable
 from swarmcache.system.console import report
-from swarmcache.values.batches import batches
+from swarmcache.tools.status.node_queries import Ask, NodeReply, through_daemon
 from swarmcache.values.paths import overlap
 from swarmcache.values.quantities import parse_duration
 from swarmcache.values.units import rounded_size
+from swarmcache.values.usage import Use
 
-# The largest reply: a page of 256 replicas with paths of maximum length.
-REPLY_MAX_BYTES = 4 << 20
 RESOLVING_MAX_S = 2.0  # for a path of the site list, which only decides on a notice
-NodeReply = NodeReplicas | NodeForgot | NodeSilent
+USERS_SHOWN_MAX = 3  # on the line of a file
 PATH_HELP = "The path of a source file or directory, which need not exist any more. / selects all."
 _UNLIST = "take it off that list, reload the daemons, and repeat this command"
 
@@ -58,11 +59,31 @@ app = typer.Typer()
 OptionalPaths = Annotated[
     list[str] | None, typer.Argument(metavar="PATH...", show_default=False, help=PATH_HELP)
 ]
+NodeOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--node",
+        metavar="NAME",
+        show_default=False,
+        help="Only the node with this host name or HOST:PORT. May be repeated.",
+    ),
+]
+UserOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--user",
+        metavar="NAME",
+        show_default=False,
+        help="Only the copies of the user with this name. May be repeated.",
+    ),
+]
 
 
 @app.command()
 def replicas(
     paths: OptionalPaths = None,
+    node_names: NodeOption = None,
+    users: UserOption = None,
     as_json: JsonOption = False,
     socket: SocketOption = None,
     config_file: ConfigOption = None,
@@ -70,35 +91,39 @@ def replicas(
     """List the files in the caches of all nodes.
 
     Lists all files, or only those at or below PATH. Each line shows a file's size, the number of
-    nodes that hold it, the time since its last use on any node, and its path. --json also names the
-    nodes. Only root and the user who runs the daemon may call it.
+    nodes that hold it, the time since its last use on any node, its users, and its path. Each user
+    has the strongest reason for which the file stays on any node: pinned, claimed or held by the
+    job that is named, in_use, young if it was used within cache.min_age, or idle. in_use and young
+    apply to all users of a file. --json has the users of each node. Jobs' trees and the outputs of
+    "cf -d" are not listed; "status" counts them.
 
-    Other nodes do not report paths, only version ids: hashes that identify each version of a file.
-    So a file that this node has not cached is shown by its hash.
-
-    The command also works on a head node that runs the tracker but no daemon, if you can read the
-    cluster's secret file. That node caches nothing, so all files are shown by their hashes.
+    Only root and the user who runs the daemon may call it. It also works on a head node that runs
+    the tracker but no daemon, if you can read the cluster's secret file.
 
     Exit code 1: a node could not be queried; it is named on stderr.
     """
 
-    selected = _request_paths(paths)
-    with Client(socket, config_file) as client:
-        try:
-            status = client.status()
-        except DaemonUnavailable as error:
-            survey = _survey_directly(error, selected, socket, config_file)
-        else:
-            survey = Survey(Nodes(status))
-            for answer in survey.nodes.ask(client, ReplicasOn(paths=selected)):
-                survey.add(answer)
-    _print_files(survey.files, as_json=as_json)
-    raise typer.Exit(survey.nodes.code)
+    query = SurveyReplicas(_request_paths(paths), _request_users(users))
+    files: dict[bytes, File] = {}  # by version id
+
+    def add(node: str, page: AdminPage) -> None:
+        for each in page.replicas if isinstance(page, ReplicasSurveyed) else ():
+            file = files.setdefault(each.version_id, File(each.path, each.size_bytes, each.idle_s))
+            file.idle_s = min(file.idle_s, each.idle_s)
+            file.holders += [(nodes.names[node], user) for user in each.users]
+
+    with _nodes(socket, config_file, node_names) as nodes:
+        nodes.report_down("it is down", even_unnamed=False)
+        nodes.ask(query, add)
+    _print_files(files, as_json=as_json)
+    raise typer.Exit(nodes.code)
 
 
 @app.command()
 def forget(
     paths: OptionalPaths = None,
+    node_names: NodeOption = None,
+    users: UserOption = None,
     unused_for: Annotated[
         str | None,
         typer.Option(
@@ -122,8 +147,16 @@ def forget(
     """Remove files from the caches of all nodes.
 
     Removes the copies of the files at or below PATH that have been unused for the time in
-    --unused-for. If you give that option, you may omit PATH to cover all files. The originals are
-    not affected. Only root and the user who runs the daemon may call it.
+    --unused-for. With that option, --node or --user, you may omit PATH to cover all files. The
+    originals, the trees of jobs and the outputs of "cf -d" are never removed.
+
+    Only root and the user who runs the daemon may call it. It also works on a head node that runs
+    the tracker but no daemon, if you can read the cluster's secret file. If that host lacks the
+    file server's mount, give PATH without symbolic links.
+
+    With --user, only that user's copies go, and with --force also that user's pins and claims.
+    Other users keep theirs, so a file that they share frees no room. Such a file has one time of
+    last use for all its users. A directory that another user has pinned stays.
 
     Downloads that no client waits for are ended too, unless you give --unused-for above 0.
 
@@ -146,187 +179,96 @@ def forget(
             unused_s = parse_duration(unused_for)
         except ValueError as error:
             raise typer.BadParameter(f"expected {error}", param_hint="--unused-for") from error
-    elif not paths:
-        raise typer.BadParameter("expected a PATH or --unused-for")
-    with referring_to_nodes(config_file), Client(socket, config_file) as client:
-        request = ForgetOn([], _request_paths(paths), unused_s, force)
-        code = forget_replicas(client, request, as_json=as_json)
-    raise typer.Exit(code)
+    elif not (paths or node_names or users):
+        raise typer.BadParameter("expected a PATH or --unused-for, --node or --user")
+    query = ForgetReplicas(_request_paths(paths), _request_users(users), unused_s, force)
+    with _nodes(socket, config_file, node_names) as nodes:
+        _forget_on(nodes, query, as_json=as_json)
+    raise typer.Exit(nodes.code)
 
 
 @dataclass(slots=True)
 class File:
-    """A file version and the nodes that hold it. ``idle_s`` is the minimum over those nodes."""
+    """A file version and its users on each node. ``idle_s`` is the minimum over those nodes."""
 
+    path: bytes
     size_bytes: int
     idle_s: float
-    path: bytes = b""
-    nodes: list[str] = field(default_factory=list)
+    holders: list[tuple[str, ReplicaUser]] = field(default_factory=list)
 
-
-@dataclass(slots=True)
-class Totals:
-    """The running totals of ``forget`` for one node."""
-
-    dropped: int = 0
-    dropped_bytes: int = 0
-    kept: int = 0
+    @property
+    def nodes(self) -> list[str]:
+        return sorted({node for node, _ in self.holders})
 
 
 class Nodes(ExitStatus):
-    """The live nodes, according to gossip and the tracker, and the errors of querying them."""
+    """The selected nodes that gossip or the tracker knows, and the errors of querying them.
 
-    def __init__(self, status: dict[str, Any]) -> None:
-        super().__init__()
-        self.names: dict[str, str] = {}  # by address
-        if own := status.get("node"):
-            self.names[own["address"]] = str(own.get("name") or own["address"])
-        cluster, members = status.get("cluster"), status.get("members") or []
-        alive = [each for each in members if each["state"] in ("alive", "suspect")]
-        for each in [*alive, *(cluster or {}).get("nodes", [])]:
-            self.names.setdefault(each["node"], str(each.get("name") or each["node"]))
-        if cluster is None and len(self.names) == 1:
-            self.fail(f"only this node can be queried: {status.get('reason')}")
-        # If two nodes have the same name, show all by their addresses.
-        if len(set(self.names.values())) < len(self.names):
-            self.names = {node: node for node in self.names}
-
-    def ask(
-        self, client: Client, request: AboutNodes, nodes: Sequence[str] | None = None
-    ) -> Iterator[NodeReply]:
-        """Yield the replies of these nodes (default: all), which the daemon relays.
-
-        Raises DaemonUnavailable, DaemonRefused, BadMessage.
-        """
-        for asked in batches(self.names if nodes is None else nodes, NODES_MAX):
-            request.nodes = asked
-            answers: Iterator[NodeReply] = cache_client.ask_stream(
-                client.connections, encode_request(request), decode_node_answer, REPLY_MAX_BYTES
-            )
-            yield from answers
-
-    def report(self, silent: NodeSilent) -> None:
-        self.fail(f"cannot query {self.names[silent.node]}: {silent.reason}")
-
-
-@dataclass(slots=True)
-class Survey:
-    """The files in all caches, by version id."""
-
-    nodes: Nodes
-    files: dict[str, File] = field(default_factory=dict)
-
-    def add(self, answer: NodeReply) -> None:
-        if isinstance(answer, NodeSilent):
-            self.nodes.report(answer)
-        elif isinstance(answer, NodeReplicas):
-            for each in answer.replicas:
-                file = self.files.setdefault(each.version_id, File(each.size_bytes, each.idle_s))
-                file.idle_s = min(file.idle_s, each.idle_s)
-                file.path = file.path or each.path
-                file.nodes.append(self.nodes.names[answer.node])
-
-
-def _survey_directly(
-    no_daemon: DaemonUnavailable, paths: list[bytes], socket: Path | None, config_file: Path | None
-) -> Survey:
-    """Ask the tracker and the nodes without a local daemon.
-
-    On a head node, access to the secret replaces the daemon's check of the user.
+    ``named``: the values of ``--node``. Raises BadParameter if one of them is no node.
     """
-    from swarmcache.engine.net.direct import survey_replicas
-    from swarmcache.tools.status.head_node import ask_tracker_instead
 
-    config, cluster = ask_tracker_instead(no_daemon, socket, config_file)
-    survey = Survey(Nodes({"cluster": cluster}))
-    survey_replicas(config, list(survey.nodes.names), paths, survey.add)
-    return survey
+    def __init__(self, status: dict[str, Any], ask: Ask, named: Sequence[str]) -> None:
+        super().__init__()
+        self.status = status
+        self._ask = ask
+        self._are_named = bool(named)
+        live = _live_nodes(status)
+        down = {node: name for node, name in _down_nodes(status).items() if node not in live}
+        selected = _select(live | down, named)
+        if status.get("cluster") is None and len(live) == 1 and not named:
+            self.fail(f"only this node can be queried: {status.get('reason')}")
 
+        # If two nodes have the same name, show all by their addresses.
+        are_unique = len(set(live.values())) == len(live)
+        self.names = {node: live[node] if are_unique else node for node in live if node in selected}
+        self._down = {node: name for node, name in down.items() if node in selected}
 
-def _print_files(files: dict[str, File], *, as_json: bool) -> None:
-    # Sort by path, with unknown paths last.
-    sorted_files = sorted(files.items(), key=lambda item: (not item[1].path, item[1].path, item[0]))
-    with printing(), ExitStack() as stack:
-        array = stack.enter_context(JsonArray()) if as_json else None
-        for number, (version_id, file) in enumerate(sorted_files):
-            if array is not None:
-                array.add(_file_fields(version_id, file))
-                continue
-            if number == 0:
-                print(_row("size", "replicas", "used", "file"))
-            shown = shown_path(file.path) if file.path else version_id
-            used = duration_text(file.idle_s)
-            print_line(_row(rounded_size(file.size_bytes), str(len(file.nodes)), used, shown))
+    def report_down(self, reason: str, *, even_unnamed: bool) -> None:
+        for node, name in self._down.items() if self._are_named or even_unnamed else ():
+            self.fail(f"cannot query {name} ({node}): {reason}")
 
+    def ask(self, query: AdminQuery, on_page: Callable[[str, AdminPage], None]) -> None:
+        """Pass on each page of the answers, with the address of its node. Raises RemoteError."""
 
-def _file_fields(version_id: str, file: File) -> json_output.ReplicatedFile:
-    """Return the JSON object for a file."""
-    fields: json_output.ReplicatedFile = {
-        "version_id": version_id,
-        "path": None,
-        "size_bytes": file.size_bytes,
-        "idle_s": file.idle_s,
-        "nodes": sorted(file.nodes),
-    }
-    return {**fields, **path_fields(file.path)} if file.path else fields
+        def on_reply(reply: NodeReply) -> None:
+            if isinstance(reply, NodeSilent):
+                self.fail(f"cannot query {self.names[reply.node]}: {reply.reason}")
+            else:
+                on_page(reply.node, reply.page)
+
+        self._ask(list(self.names), query, on_reply)
 
 
-def _row(size: str, replicas: str, used: str, name: str) -> str:
-    return f"{size:>10}  {replicas:>8}  {used:>5}  {name}"
+@contextmanager
+def _nodes(
+    socket: Path | None, config_file: Path | None, named: list[str] | None
+) -> Iterator[Nodes]:
+    """The nodes as the daemon knows them or, on a head without one, as the tracker does."""
+    with Client(socket, config_file) as client:
+        try:
+            ask, status = through_daemon(client), client.status()
+        except DaemonUnavailable as error:
+            from swarmcache.tools.status.head_node import ask_tracker_instead
+
+            ask, cluster = ask_tracker_instead(error, socket, config_file)
+            status = {"node": None, "cluster": cluster}
+        yield Nodes(status, ask, named or [])
 
 
-def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
-    """Remove files on all nodes, print a line per node, and return the exit code."""
-    status = client.status()
-    nodes = Nodes(status)
-    for address, name in _down_nodes(status).items():
-        if address not in nodes.names:
-            nodes.fail(f"cannot query {name} ({address}): it is down, and keeps its copies")
-
-    known: dict[str, bytes] = {}  # other nodes report only version ids
-    for answer in nodes.ask(client, ReplicasOn(paths=request.paths), [status["node"]["address"]]):
-        if isinstance(answer, NodeSilent):
-            nodes.report(answer)
-        elif isinstance(answer, NodeReplicas):
-            known |= {each.version_id: each.path for each in answer.replicas}
-
-    totals = {node: Totals() for node in nodes.names}
-    for answer in nodes.ask(client, request):
-        if isinstance(answer, NodeSilent):
-            nodes.report(answer)
-        elif isinstance(answer, NodeForgot):
-            node = totals[answer.node]
-            node.dropped += answer.dropped
-            node.dropped_bytes += answer.dropped_bytes
-            node.kept += len(answer.kept)
-            for kept in answer.kept:
-                path = kept.path or known.get(kept.version_id, b"")
-                shown = repr(os.fsdecode(path)) if path else kept.version_id
-                nodes.fail(f"{nodes.names[answer.node]}: {shown} was kept: {kept.why}")
-    with printing(), ExitStack() as stack:
-        array = stack.enter_context(JsonArray()) if as_json else None
-        for name, node in sorted((nodes.names[each], node) for each, node in totals.items()):
-            if array is not None:
-                fields = json_output.ForgottenFiles(
-                    node=name,
-                    dropped=node.dropped,
-                    dropped_bytes=node.dropped_bytes,
-                    kept=node.kept,
-                )
-                array.add(fields)
-            elif node.dropped or node.kept:
-                size = rounded_size(node.dropped_bytes)
-                print_line(f"{name}: {node.dropped} files dropped, {size}; {node.kept} kept")
-
-    if request.force:  # otherwise the pins of the list have kept its paths
-        for listed in _listed_among(request.paths, status):
-            report(f"{listed!r} is in site.paths, so the nodes will fetch it again: {_UNLIST}")
-    return nodes.code
+def _live_nodes(status: dict[str, Any]) -> dict[str, str]:
+    """The names of the nodes that run, by address."""
+    names = {}
+    if own := status["node"]:
+        names[own["address"]] = str(own.get("name") or own["address"])
+    alive = [each for each in status.get("members") or [] if each["state"] in ("alive", "suspect")]
+    for each in [*alive, *(status.get("cluster") or {}).get("nodes", [])]:
+        names.setdefault(each["node"], str(each.get("name") or each["node"]))
+    return names
 
 
 def _down_nodes(status: dict[str, Any]) -> dict[str, str]:
     """The names of the nodes that gossip or the tracker has lost, by address."""
-    if not _permanent_settings(status):  # a node leaves a job's swarm with its job
+    if status["node"] and not _permanent_settings(status):  # a node leaves a job's swarm with it
         return {}
 
     gone = [each for each in status.get("members") or [] if each["state"] in ("dead", "left")]
@@ -334,10 +276,126 @@ def _down_nodes(status: dict[str, Any]) -> dict[str, str]:
     return {each["node"]: each["name"] or each["node"] for each in gone}
 
 
+def _select(names: dict[str, str], named: Sequence[str]) -> set[str]:
+    """The addresses for some addresses and host names, full or short; without any, all."""
+    short_names = {node: name.partition(".")[0] for node, name in names.items() if name != node}
+    selected = set() if named else set(names)
+    for wanted in named:
+        found = {node for node, name in names.items() if wanted in (node, name)}
+        found = found or {node for node, name in short_names.items() if wanted == name}
+        if not found:
+            problem = f"no node is called {wanted!r}; 'swarmcache status' lists the nodes"
+            raise typer.BadParameter(problem, param_hint="--node")
+        selected |= found
+    return selected
+
+
+def _print_files(files: dict[bytes, File], *, as_json: bool) -> None:
+    sorted_files = sorted(files.items(), key=lambda item: (item[1].path, item[0]))
+    if as_json:
+        with printing(), JsonArray() as array:
+            for version_id, file in sorted_files:
+                array.add(_file_fields(version_id, file))
+        return
+
+    users = [_users_text(file) for _, file in sorted_files]
+    width = max(map(len, ["users", *users]))
+
+    def print_row(size: str, replicas: str, used: str, users: str, name: str) -> None:
+        print_line(f"{size:>10}  {replicas:>8}  {used:>5}  {users:<{width}}  {name}")
+
+    with printing():
+        if files:
+            print_row("size", "replicas", "used", "users", "file")
+        for (_, file), text in zip(sorted_files, users, strict=True):
+            size, used = rounded_size(file.size_bytes), duration_text(file.idle_s)
+            print_row(size, str(len(file.nodes)), used, text, shown_path(file.path))
+
+
+def _users_text(file: File) -> str:
+    """The first few users of a file, each with the strongest reason on any node."""
+    texts: dict[str, str] = {}
+    users = {user for _, user in file.holders}
+    for each in sorted(users, key=lambda it: (list(Use).index(it.use), it.user, it.job)):
+        reason = f"{each.use} by {each.job}" if each.job else each.use
+        texts.setdefault(each.user, f"{each.user or '-'}: {reason}")
+
+    shown = list(texts.values())[:USERS_SHOWN_MAX]
+    if len(shown) < len(texts):
+        shown.append(f"{len(texts) - len(shown)} more")
+    return ", ".join(shown)
+
+
+def _file_fields(version_id: bytes, file: File) -> json_output.ReplicatedFile:
+    """Return the JSON object for a file."""
+    return {
+        **path_fields(file.path),
+        "version_id": version_id.hex(),
+        "size_bytes": file.size_bytes,
+        "idle_s": file.idle_s,
+        "nodes": file.nodes,
+        "holders": [
+            {"node": node, "user": each.user, "reason": each.use.value, "job": each.job}
+            for node, each in sorted(file.holders, key=lambda it: (it[0], it[1].user))
+        ],
+    }
+
+
+def _forget_on(nodes: Nodes, query: ForgetReplicas, *, as_json: bool) -> None:
+    """Remove files on the nodes, and print a line per node."""
+    totals = {node: Counter[str]() for node in nodes.names}
+
+    def add(node: str, page: AdminPage) -> None:
+        if isinstance(page, ReplicasForgotten):
+            totals[node].update(files=page.dropped, bytes=page.dropped_bytes, kept=len(page.kept))
+            for kept in page.kept:
+                path = os.fsdecode(kept.path)
+                nodes.fail(f"{nodes.names[node]}: {path!r} was kept: {_why_kept(kept)}")
+
+    nodes.report_down("it is down, and keeps its copies", even_unnamed=True)
+    nodes.ask(query, add)
+    with printing(), ExitStack() as stack:
+        array = stack.enter_context(JsonArray()) if as_json else None
+        for node in sorted(totals, key=nodes.names.__getitem__):
+            name, total = nodes.names[node], totals[node]
+            if array is not None:
+                fields = json_output.ForgottenFiles(
+                    node=name,
+                    dropped=total["files"],
+                    dropped_bytes=total["bytes"],
+                    kept=total["kept"],
+                )
+                array.add(fields)
+            elif total.total():
+                size = rounded_size(total["bytes"])
+                print_line(f"{name}: {total['files']} files dropped, {size}; {total['kept']} kept")
+
+    if query.users and not any(total.total() for total in totals.values()):
+        report(f"found no such copy of {', '.join(query.users)}")
+    if query.force and not query.users:  # otherwise the pins of the list have kept its paths
+        for listed in _listed_among(query.paths, nodes.status):
+            report(f"{listed!r} is in site.paths, so the nodes will fetch it again: {_UNLIST}")
+
+
+def _why_kept(kept: KeptReplica) -> str:
+    texts = {
+        Use.PINNED: f"{kept.by} has pinned it" if kept.by else "it is pinned",
+        Use.CLAIMED: f"{kept.by} has got it and still runs (--force removes it)",
+        Use.HELD: f"{kept.by} holds it",
+        Use.YOUNG: "it was used within cache.min_age (--unused-for 0 removes it)",
+    }
+    return texts.get(kept.use, "it is in use")
+
+
 def _listed_among(paths: Sequence[bytes], status: dict[str, Any]) -> Iterator[str]:
-    """The paths of this node's site list that overlap with ``paths``; with none, all of them."""
-    text = _permanent_settings(status).get("site.paths", "[]")
-    for listed in tomllib.loads(f"paths = {text}")["paths"]:
+    """The paths of the site list that overlap with ``paths``; with none, all of them."""
+    if status["node"]:
+        text = _permanent_settings(status).get("site.paths", "[]")
+        site_list = tomllib.loads(f"paths = {text}")["paths"]
+    else:
+        site_list = [each["path"] for each in status["cluster"]["site"]]
+
+    for listed in site_list:
         real = _resolved(os.fsencode(listed))
         if any(overlap(real, path) for path in paths or [b"/"]):
             yield listed
@@ -362,3 +420,13 @@ def _request_paths(names: list[str] | None) -> list[bytes]:
     if len(paths) > PATHS_MAX:
         raise typer.BadParameter(f"expected at most {PATHS_MAX} paths", param_hint="PATH")
     return paths
+
+
+def _request_users(names: list[str] | None) -> list[str]:
+    names = names or []
+    if len(names) > USERS_MAX:
+        raise typer.BadParameter(f"expected at most {USERS_MAX} users", param_hint="--user")
+    for name in names:
+        if not (name.isprintable() and 0 < len(name) <= USER_NAME_MAX):
+            raise typer.BadParameter(f"{name!r} is no user's name", param_hint="--user")
+    return names

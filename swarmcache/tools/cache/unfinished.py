@@ -73,11 +73,12 @@ class UnfinishedFiles:
 
         return user, lambda source: is_within(source, path)
 
-    async def forget(self, matches: Matches, unused_s: float | None) -> Forgotten:
+    async def forget(self, matches: Matches, user: str | None, unused_s: float | None) -> Forgotten:
         """``remove`` for an admin. Files in a matching directory are counted with that one."""
-        files = await self.remove(matches, None, unused_s)
+        files = await self.remove(matches, user, unused_s)
 
         copies = await self._context.on_disk(select, self._disks, b"/", None)
+        copies = [copy for copy in copies if user in (None, copy.record.user.name)]
         roots = [copy.record.root for copy in copies if not copy.record.complete]
         for root in filter(matches, roots):
             files = [file for file in files if not is_within(file.path, root)]

@@ -19,6 +19,7 @@ from swarmcache.engine.terminal.layout import ERROR, Line, Screen, paragraph
 from swarmcache.engine.terminal.output import DAY_S, printing
 from swarmcache.errors import DaemonUnavailable, PeerUnavailable, RemoteError
 from swarmcache.system.console import report
+from swarmcache.tools.status.node_queries import Ask, ask_for_users, ranks_users, through_daemon
 from swarmcache.tools.status.tables import Limits, statistics_lines, status_lines
 from swarmcache.values.quantities import parse_duration
 
@@ -28,6 +29,13 @@ TERMINAL_ROWS_MAX = 20  # of each table
 
 app = typer.Typer()
 
+TrackerOption = Annotated[
+    bool, typer.Option("--tracker", help="Show statistics since the tracker started.")
+]
+AllOption = Annotated[
+    bool, typer.Option("--all", "-a", help="Show all rows and columns, and whole paths.")
+]
+WatchOption = Annotated[bool, typer.Option("--watch", "-w", help="Update the output until Ctrl-C.")]
 IntervalOption = Annotated[
     str | None,
     typer.Option(
@@ -40,16 +48,9 @@ IntervalOption = Annotated[
 
 @app.command()
 def status(
-    tracker: Annotated[
-        bool,
-        typer.Option("--tracker", help="Show statistics since the tracker started."),
-    ] = False,
-    everything: Annotated[
-        bool, typer.Option("--all", "-a", help="Show all rows and columns, and whole paths.")
-    ] = False,
-    watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Update the output until Ctrl-C.")
-    ] = False,
+    tracker: TrackerOption = False,
+    everything: AllOption = False,
+    watch: WatchOption = False,
     interval: IntervalOption = None,
     as_json: JsonOption = False,
     socket: SocketOption = None,
@@ -67,6 +68,10 @@ def status(
     Its "disk" is ok, full, sick if the node can cache nothing, or "1 lost" if one of several is out
     of use. "cached" includes what unfinished downloads have reserved. "replicas" counts the items
     that the node offers to its peers; many small files can be one item.
+
+    "Usage" divides the bytes by reason. All but idle and overhead are "kept": they cannot be
+    evicted. The five nodes that keep most are ranked, and for an admin on the tracker's host also
+    the users. For that, the nodes are asked; one that does not answer is named.
 
     For a file server, "writing" counts the slots that cp has taken, "waiting" the transfers and
     writes that are queued for a slot, and "read" the bytes that it has sent. For a transfer, "read"
@@ -121,24 +126,25 @@ class View:
 
     def query(self) -> dict[str, Any]:
         """Return what ``--json`` prints. Raises RemoteError."""
-        try:
-            answer = Client(self.socket, self.config_file).status()
-        except DaemonUnavailable as error:
-            answer = self._without_daemon(error)
-        if not self.statistics:
-            kept = {key: answer[key] for key in answer.keys() & {"kept_cache"}}
-            return {key: answer.get(key) for key in ("node", "cluster", "reason", "members")} | kept
+        with Client(self.socket, self.config_file) as client:
+            ask: Ask | None = through_daemon(client)
+            try:
+                answer = client.status()
+            except DaemonUnavailable as error:
+                answer, ask = self._without_daemon(error)
+            if not self.statistics:
+                return _document(answer, ask)
         if answer.get("cluster") is None:
             raise PeerUnavailable(f"cannot query the tracker: {answer.get('reason')}")
         return dict(answer["cluster"]["statistics"])
 
-    def _without_daemon(self, no_daemon: DaemonUnavailable) -> dict[str, Any]:
+    def _without_daemon(self, no_daemon: DaemonUnavailable) -> tuple[dict[str, Any], Ask | None]:
         """The status of this host's tracker, or else of its kept cache. Raises RemoteError."""
         from swarmcache.tools.kept_cache import client_of_kept_cache, kept_cache_instead
         from swarmcache.tools.status.head_node import ask_tracker_instead
 
         try:
-            _, cluster = ask_tracker_instead(no_daemon, self.socket, self.config_file)
+            ask, cluster = ask_tracker_instead(no_daemon, self.socket, self.config_file)
         except DaemonUnavailable as error:
             if error is not no_daemon:  # this is a head node, or the settings are faulty
                 raise
@@ -149,13 +155,16 @@ class View:
                 raise
             with client_of_kept_cache(kept) as client:
                 (directory,) = client.status()["node"]["directories"]
-            return {"reason": "no daemon runs here", "kept_cache": directory | {"path": str(kept)}}
-        return {"cluster": cluster, "reason": ""}
+            directory |= {"path": str(kept)}
+            return {"reason": "no daemon runs here", "kept_cache": directory}, None
+        return {"cluster": cluster, "reason": ""}, ask
 
     def lines(self, answer: dict[str, Any], screen: Screen) -> list[Line]:
         limits = Limits(screen.width, TERMINAL_ROWS_MAX if screen.is_terminal else None)
         render = statistics_lines if self.statistics else status_lines
-        return list(render(answer, Limits(sys.maxsize) if self.everything else limits))
+        return list(
+            render(answer, Limits(sys.maxsize, ranked_max=None) if self.everything else limits)
+        )
 
     def update_json(self) -> None:
         """Print one update of ``--watch --json``. An error is reported, and the watch goes on."""
@@ -176,6 +185,16 @@ class View:
             screen.redraw(lines)
         else:
             screen.append([*lines, Line()])
+
+
+def _document(answer: dict[str, Any], ask: Ask | None) -> dict[str, Any]:
+    """The ``json_output.Status`` for what the daemon or the tracker has answered."""
+    document = {key: answer.get(key) for key in ("node", "cluster", "reason", "members")}
+    if "kept_cache" in answer:
+        document["kept_cache"] = answer["kept_cache"]
+    if ask is not None and ranks_users(answer):
+        document["users"] = ask_for_users(answer["cluster"]["nodes"], ask)
+    return document
 
 
 def _print_json(answer: dict[str, Any]) -> None:

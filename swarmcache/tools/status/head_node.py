@@ -1,22 +1,26 @@
-"""Lets ``status`` and ``replicas`` work on a head node that runs the tracker and no daemon."""
+"""Lets ``status``, ``replicas`` and ``forget`` work on a head that runs no daemon."""
 
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 
 from swarmcache.engine.client.local_socket import standing_sockets
-from swarmcache.engine.config import Config, load
-from swarmcache.engine.net.direct import is_this_host, tracker_status
+from swarmcache.engine.config import load
+from swarmcache.engine.net.direct import ask_nodes, is_this_host, tracker_status
 from swarmcache.engine.wire.status import Cluster
 from swarmcache.errors import ConfigError, DaemonUnavailable, ReasonCode, RemoteError
+from swarmcache.tools.status.node_queries import Ask
 from swarmcache.values.locations import private_secret_dir
 
 
 def ask_tracker_instead(
     no_daemon: DaemonUnavailable, socket: Path | None, config_file: Path | None
-) -> tuple[Config, Cluster]:
-    """Return the settings and the tracker's status. Raises DaemonUnavailable.
+) -> tuple[Ask, Cluster]:
+    """Return the way to ask the nodes, and the tracker's status. Raises DaemonUnavailable.
+
+    Access to the cluster's secret replaces the daemon's check of the user.
 
     Scripts use the exit code of ``status`` to check a daemon. So the error stands wherever a daemon
     is expected: on other hosts, if its socket was named, and if it has left its socket behind.
@@ -39,7 +43,7 @@ def ask_tracker_instead(
     if config.cluster.secret_file is None and not os.path.isdir(private_secret_dir(os.geteuid())):
         raise no_daemon  # this user has never started a tracker here
     try:
-        return config, tracker_status(config)
+        return partial(ask_nodes, config), tracker_status(config)
     except ConfigError as error:
         raise DaemonUnavailable(
             f"{no_daemon.problem}, and asking the tracker needs the cluster's secret:"

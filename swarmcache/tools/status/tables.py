@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -17,6 +17,7 @@ from swarmcache.engine.terminal.output import duration_text
 from swarmcache.engine.wire.status import INCOMPLETE, UNLISTED
 from swarmcache.tools.status.plain_nodes import refused_plain_nodes
 from swarmcache.values.units import rounded_size
+from swarmcache.values.usage import Use, kept, kept_bytes
 
 Fields: TypeAlias = Mapping[str, Any]
 
@@ -25,10 +26,11 @@ ID_DIGITS = 12  # a prefix of the 64 digits that is enough to distinguish files
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The width of the output, and the most rows of a table."""
+    """The width of the output, and the most rows of a table and of a ranking."""
 
     width: int
     rows_max: int | None = None
+    ranked_max: int | None = 5
 
     def text(self, text: str, style: str = "") -> Iterator[Line]:
         return paragraph(text, self.width, style)
@@ -45,9 +47,9 @@ class Limits:
 
 def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
     """The whole status: summaries and warnings first, and the long table of nodes last."""
-    if kept := status.get("kept_cache"):
-        yield from limits.text(f"No daemon runs here. Jobs with --keep-cache use {kept['path']}")
-        yield from limits.text(f"Cache: {_disk_text(kept, [kept])}")
+    if cache := status.get("kept_cache"):
+        yield from limits.text(f"No daemon runs here. Jobs with --keep-cache use {cache['path']}")
+        yield from limits.text(f"Cache: {_disk_text(cache, [cache])}")
         return
 
     node, cluster = status.get("node"), status.get("cluster")
@@ -66,6 +68,9 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
         yield from limits.text(f"{what} cannot be shown: {reason}", WARNING)
         cluster = {}
 
+    users = status.get("users") or {}
+    usages = _usage_by_node(connected, users.get("shares", []))
+    yield from _usage("in the cluster", sum(usages.values(), Counter()), limits)
     yield from _encryption(node, cluster, limits)
     yield from _fallbacks("in the cluster", cluster.get("statistics", {}), limits)
     yield from _evictions("in the cluster", cluster.get("statistics", {}), limits)
@@ -79,6 +84,9 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
         if hung := [names.get(it["node"], it["node"]) for it in server.get("hung", [])]:
             text = f"The mount of {server.get('name')} hangs on: {', '.join(hung)}"
             yield from limits.text(text, ERROR)
+    yield from _unranked(users, names, limits)
+    yield from _node_ranking(usages, users.get("shares", []), nodes, limits)
+    yield from _user_ranking(users.get("shares", []), names, limits)
     yield from _site_list(cluster.get("site", []), names, limits)
     yield from limits.table(CORRUPT_COLUMNS, corrupt)
     yield from limits.table(FILE_SERVER_COLUMNS, [_file_server_row(it, names) for it in servers])
@@ -104,6 +112,7 @@ def _this_node(node: Fields, limits: Limits) -> Iterator[Line]:
             yield from limits.text(f"  lost: {each.get('path')}: {each['lost']}", ERROR)
         elif len(directories) > 1:
             yield from limits.text(f"  {each.get('path')}: {_disk_text(each, [each])}")
+    yield from _usage("on this node", node.get("usage", {}), limits)
     yield from _fallbacks("on this node", node, limits)
     yield from _evictions("on this node", node, limits)
     if distrusted := ", ".join(str(peer.get("node")) for peer in peers if peer.get("distrusted")):
@@ -289,6 +298,116 @@ def _node_row(node: Fields, names: Mapping[str, str]) -> Row:
         None if names[address] == address else address,
     ]
     return Row(cells, PROBLEMS.get(_problem(node), ""))
+
+
+# --- who has the room -----------------------------------------------------------------------------
+
+NODE_RANKING_COLUMNS = (
+    Column("node that keeps most", left=True),
+    Column("kept"),
+    Column("largest reason", left=True),
+    Column("largest user", left=True, optional=True),
+    Column("free", optional=True),
+    Column("next reason", left=True, optional=True),
+)
+USER_RANKING_COLUMNS = (
+    Column("user who keeps most", left=True),
+    Column("kept"),
+    Column("largest reason", left=True),
+    Column("largest node", left=True, optional=True),
+    Column("nodes", optional=True),
+    Column("next reason", left=True, optional=True),
+)
+
+
+def _usage(where: str, usage: Mapping[str, int], limits: Limits) -> Iterator[Line]:
+    """A line with the bytes by reason, unless the cache has only its own files."""
+    sizes = +Counter(usage)
+    if sizes.keys() - {Use.OVERHEAD}:
+        yield from limits.text(
+            f"Usage {where}: {', '.join(map(_reason_text, sizes.most_common()))}"
+        )
+
+
+def _reason_text(reason: tuple[str, int]) -> str:
+    use, size_bytes = reason
+    return f"{rounded_size(size_bytes)} {use}"
+
+
+def _usage_by_node(
+    connected: Sequence[Fields], shares: Sequence[Fields]
+) -> dict[str, Counter[str]]:
+    """Each node's bytes by reason. Its own answer is more recent than the tracker's figures."""
+    answered: dict[str, Counter[str]] = defaultdict(Counter)
+    for share in shares:
+        answered[share["node"]].update(share["usage"])
+    return {each["node"]: Counter(each.get("usage", {})) for each in connected} | answered
+
+
+def _ranked(usages: Mapping[str, Counter[str]], limits: Limits) -> list[str]:
+    """The keys of those that keep most."""
+    sizes = +Counter({key: kept_bytes(usage) for key, usage in usages.items()})
+    return [key for key, _ in sizes.most_common(limits.ranked_max)]
+
+
+def _ranking_row(name: str, usage: Counter[str], *details: object) -> Row:
+    largest, *others = map(_reason_text, kept(usage))
+    return Row([name, rounded_size(kept_bytes(usage)), largest, *details, next(iter(others), None)])
+
+
+def _node_ranking(
+    usages: Mapping[str, Counter[str]],
+    shares: Sequence[Fields],
+    nodes: Sequence[Fields],
+    limits: Limits,
+) -> Iterator[Line]:
+    """The nodes with the most room that cannot be evicted. ``shares``: the largest first."""
+    names, by_address = _node_names(nodes), {each["node"]: each for each in nodes}
+    largest: dict[str, str] = {}
+    for share in shares:
+        if share["user"] and share["kept_bytes"]:
+            reason = _reason_text(kept(share["usage"])[0])
+            largest.setdefault(share["node"], f"{share['user']}: {reason}")
+
+    rows = [
+        _ranking_row(
+            names[node], usages[node], largest.get(node), *_sizes(by_address[node], "free_bytes")
+        )
+        for node in _ranked(usages, limits)
+    ]
+    yield from limits.table(NODE_RANKING_COLUMNS, rows)
+
+
+def _user_ranking(
+    shares: Sequence[Fields], names: Mapping[str, str], limits: Limits
+) -> Iterator[Line]:
+    """The users with the most room that cannot be evicted. ``shares``: the largest first."""
+    usages: dict[str, Counter[str]] = defaultdict(Counter)
+    places: dict[str, list[str]] = defaultdict(list)
+    for share in shares:
+        if share["user"] and share["kept_bytes"]:
+            usages[share["user"]].update(share["usage"])
+            size = rounded_size(share["kept_bytes"])
+            places[share["user"]].append(f"{names[share['node']]}: {size}")
+
+    rows = [
+        _ranking_row(user, usages[user], places[user][0], len(places[user]))
+        for user in _ranked(usages, limits)
+    ]
+    yield from limits.table(USER_RANKING_COLUMNS, rows)
+
+
+def _unranked(users: Fields, names: Mapping[str, str], limits: Limits) -> Iterator[Line]:
+    """The lines on the nodes whose users are unknown."""
+    if silent := users.get("silent"):
+        shown = silent[: limits.rows_max]
+        text = ", ".join(names[each["node"]] for each in shown)
+        if len(shown) < len(silent):
+            text += f" and {len(silent) - len(shown)} more"
+        cause = f": {silent[0]['reason']}" if len(silent) == 1 else ""
+        yield from limits.text(f"Cannot ask {text} about users{cause}", WARNING)
+    if unasked := users.get("unasked"):
+        yield from limits.text(f"No time was left to ask {_count(unasked, 'node')} about users")
 
 
 # --- the site list --------------------------------------------------------------------------------

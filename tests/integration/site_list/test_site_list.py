@@ -287,7 +287,7 @@ def test_only_the_fetches_of_jobs_count_as_requests(site):
     assert node.status()["node"]["totals"]["requests"] == 1
 
 
-@pytest.mark.parametrize("command", ["forget", "prefetch --all", "hosts", "locate"])
+@pytest.mark.parametrize("command", ["prefetch --all", "hosts", "locate"])
 def test_a_head_without_a_daemon_refers_to_the_nodes(tmp_path, command):
     def complaint(listen):
         config = tmp_path / "config.toml"

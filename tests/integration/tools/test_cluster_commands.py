@@ -22,6 +22,7 @@ from swarmcache.engine.wire.local import CachedFile, Ls
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
+from tests.support.users import OWN_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +51,7 @@ class Cluster:
     def get(self, nodes: str, *files: Path) -> None:
         for name in nodes:
             with self.client(name) as client:
+                client.connections.claims = False  # or this process would keep the copies
                 assert all(each.cached for each in client.get_all(map(os.fsencode, files)))
         for node in self.nodes.values():
             node.wait_until_idle()
@@ -108,7 +110,7 @@ def cluster() -> Iterator[Cluster]:
         shutil.rmtree(directory)
 
 
-def test_every_file_is_listed_once_with_its_nodes_and_its_path_if_known(
+def test_every_file_is_listed_once_with_its_nodes_its_users_and_its_path(
     cluster: Cluster, run_on_a: Run
 ) -> None:
     def replicas(path: Path) -> list[dict[str, Any]]:
@@ -121,15 +123,15 @@ def test_every_file_is_listed_once_with_its_nodes_and_its_path_if_known(
     cluster.get("ab", here)
     cluster.get("bc", there)
 
-    # This node does not know the path of a file that only other nodes hold.
     first, second = replicas(cluster.sources / "list")
     assert first["path_base64"]
     assert first["nodes"] == sorted(map(cluster.id_of, "ab"))
-    assert (second["path"], second["nodes"]) == (None, sorted(map(cluster.id_of, "bc")))
+    assert (second["path"], second["nodes"]) == (str(there), sorted(map(cluster.id_of, "bc")))
     assert (second["size_bytes"], second["idle_s"] < 60) == (SIZE_BYTES, True)
     _, table, _ = run_on_a("replicas", cluster.sources / "list")
-    assert re.search(r"48\.8 KiB +2 +\d+s +/\S+/list/here", table)
-    assert re.search(r"48\.8 KiB +2 +\d+s +[0-9a-f]{64}\n", table)
+    assert re.search(rf"48\.8 KiB +2 +\d+s +{OWN_NAME}: \w+.* /\S+/list/here \\xff\n", table)
+    assert re.search(rf"48\.8 KiB +2 +\d+s +{OWN_NAME}: \w+.* {there}\n", table)
+    assert [each["node"] for each in second["holders"]] == second["nodes"]
     assert replicas(cluster.sources / "lis") == []
 
 
@@ -185,9 +187,34 @@ def test_pinned_and_open_files_are_kept_and_reported(cluster: Cluster, forget: F
         "dropped_bytes": SIZE_BYTES,
         "kept": 3,
     }
-    for file, why in ((pinned, "it is pinned"), (opened, "it is in use"), (held, "it is in use")):
-        assert f"{cluster.id_of('b')}: '{file}' was kept: {why}\n" in stderr
+    holds = r"(session|job) \S+ holds it"
+    for file, why in ((pinned, "it is pinned"), (opened, "it is in use"), (held, holds)):
+        assert re.search(f"{cluster.id_of('b')}: '{file}' was kept: {why}\n", stderr)
     assert [cluster.holders(each) for each in (pinned, opened, held, idle)] == ["b", "b", "b", ""]
+
+
+def test_only_the_named_nodes_are_asked(cluster: Cluster, forget: Forget, run_on_a: Run) -> None:
+    file = cluster.put("named/file")
+    cluster.get("abc", file)
+    b, c = (f"--node={cluster.id_of(name)}" for name in "bc")
+
+    (listed,) = json.loads(run_on_a("replicas", "--json", b, c, file)[1])
+    assert listed["nodes"] == sorted(map(cluster.id_of, "bc"))
+    assert run_on_a("forget", "--unused-for=0", b, "--node=typo", file)[0] == 2
+    assert cluster.holders(file) == "abc"
+    assert forget("--unused-for=0", b, file)[1].keys() == {cluster.id_of("b")}
+    assert cluster.holders(file) == "ac"
+
+
+def test_long_paths_arrive_in_pages_that_fit(cluster: Cluster, run_on_a: Run) -> None:
+    top = cluster.sources / "long"
+    files = [cluster.put("/".join(["long", *["d" * 250] * 14, str(n)])) for n in range(800)]
+    cluster.nodes["b"].get(top)
+
+    code, out, err = run_on_a("replicas", "--json", top)
+
+    assert (code, err) == (0, "")
+    assert {each["path"] for each in json.loads(out)} == set(map(str, files))
 
 
 def test_unused_for_selects_only_idle_files(cluster: Cluster, forget: Forget) -> None:
@@ -237,6 +264,9 @@ def test_an_unreachable_node_is_reported_and_the_others_are_queried(
         ([], "expected a PATH or --unused-for"),
         (["--unused-for", "soon"], "expected a duration"),
         ([""], "is empty"),
+        (["--user", ""], "is no user's name"),
+        (["--node", ""], "no node is called ''"),
+        (["--node", "127"], "no node is called '127'"),
         (["/x"] * 9, "expected at most 8"),
     ],
 )

@@ -1,4 +1,4 @@
-"""``status`` and ``replicas`` on a head node without a daemon, and ``status --watch``."""
+"""``status``, ``replicas`` and ``forget`` on a head without a daemon, and ``status --watch``."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from swarmcache.engine.commands.app import run
 from swarmcache.engine.net.direct import is_this_host
 from swarmcache.engine.terminal.layout import CLEAR_BELOW, CLEAR_LINE, HOME
+from swarmcache.tools.status.node_queries import ranks_users
 from swarmcache.values.units import HostPort
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode, Server
+from tests.support.users import OWN_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -83,6 +86,8 @@ def test_status_on_the_head_node_comes_from_the_tracker(cluster: Cluster, on_hea
     status = json.loads(out)
     nodes = {each["node"] for each in status.pop("cluster")["nodes"]}
     assert nodes == {node.address for node in cluster.nodes}
+    users = status.pop("users")
+    assert (users["silent"], users["unasked"]) == ([], 0)
     assert status == {"node": None, "members": None, "reason": ""}
     assert "Cluster: 2 nodes (2 connected)" in on_head("status")[1]
     assert json.loads(on_head("status", "--tracker", "--json")[1])["nodes"] == 2
@@ -94,18 +99,47 @@ def test_replicas_on_the_head_node_come_from_the_nodes(cluster: Cluster, on_head
 
     assert (code, err) == (0, "")
     (file,) = json.loads(out)
-    assert (file["path"], file["size_bytes"]) == (None, 1000)
+    assert (file["path"], file["size_bytes"]) == (str(cluster.source), 1000)
     assert file["nodes"] == sorted(node.address for node in cluster.nodes)
     assert on_head("replicas", "--json", "/other") == (0, "[]\n", "")
 
 
-@pytest.mark.parametrize("command", ["status", "replicas"])
+def test_forget_works_on_the_head_node(cluster: Cluster, on_head: Run) -> None:
+    first, second = cluster.nodes
+    first.wait_until_idle()
+
+    code, out, err = on_head("forget", "--unused-for=0", "--node", first.address)
+
+    assert (code, out, err) == (0, f"{first.address}: 1 files dropped, 1000 B; 0 kept\n", "")
+    assert (len(first.listed()), len(second.listed())) == (0, 1)
+    first.get(cluster.source)
+
+
+def test_only_an_admin_on_the_trackers_host_asks_the_nodes_for_their_users(
+    cluster: Cluster, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def status() -> dict[str, Any]:
+        assert run(["status", "--json", f"--socket={cluster.nodes[0].socket}"]) == 0
+        return dict(json.loads(capfd.readouterr().out))
+
+    def nodes_with_own_copies() -> int:
+        return sum(each["user"] == OWN_NAME for each in status()["users"]["shares"])
+
+    wait_until(lambda: nodes_with_own_copies() == 2, PATIENCE_S, "the usage of both nodes")
+    as_user = status()
+    as_user["node"]["settings"] = None
+    assert not ranks_users(as_user)
+    monkeypatch.setattr("swarmcache.engine.net.direct.is_this_host", lambda _: False)
+    assert "users" not in status()
+
+
+@pytest.mark.parametrize("command", ["status", "replicas", "forget --user=ann"])
 def test_the_head_node_needs_the_secret(on_head: Run, tmp_path: Path, command: str) -> None:
-    code, out, err = on_head(command, secret=tmp_path / "unreadable")
+    code, out, err = on_head(*command.split(), secret=tmp_path / "unreadable")
     assert (code, out) == (1, "")
     assert "needs the cluster's secret" in err and "run this as root" in err
 
-    code, out, err = on_head(command, secret=write_secret(tmp_path / "other"))
+    code, out, err = on_head(*command.split(), secret=write_secret(tmp_path / "other"))
     assert (code, out) == (1, "")
     assert "asking the tracker failed" in err and "secret" in err
 
@@ -202,7 +236,13 @@ def test_watch_appends_to_a_file_through_a_restart(tmp_path: Path) -> None:
 
     assert "\x1b" not in text.read_text()
     for line in objects.read_text().splitlines():
-        assert json.loads(line).keys() == {"node", "cluster", "reason", "members", "time_s"}
+        assert json.loads(line).keys() - {"users"} == {
+            "node",
+            "cluster",
+            "reason",
+            "members",
+            "time_s",
+        }
 
 
 def test_watch_redraws_a_terminal_within_its_size(cluster: Cluster) -> None:

@@ -72,6 +72,8 @@ def values(kind: inspect.Type) -> st.SearchStrategy[Any]:
             return st.floats(lowest, kind.le, allow_nan=False, exclude_min=above)
         case inspect.BoolType():
             return st.booleans()
+        case inspect.EnumType():
+            return st.sampled_from(kind.cls)
         case inspect.NoneType():
             return st.none()
         case inspect.UnionType():

@@ -242,3 +242,26 @@ def test_evictions_are_shown_with_their_median_age() -> None:
         "Evicted on this node: 1 copy, 1.0 GiB, median age under 60s; fetched again: 0 B",
         "Evicted in the cluster: 5 copies, 8.0 GiB, median age 60m to 3h; fetched again: 3.0 GiB",
     ]
+
+
+def test_without_the_users_the_trackers_figures_rank_the_nodes() -> None:
+    usages = {
+        "n1": {"idle": 9 * GIB},
+        "n2": {"pinned": GIB},
+        "n3": {"young": GIB, "added": 2 * GIB},
+    }
+    nodes = [{"node": name, "name": name, "usage": usage} for name, usage in usages.items()]
+    status = {"node": {"usage": usages["n1"]}, "cluster": {"nodes": nodes}}
+
+    lines = [" ".join(line.text.split()) for line in status_lines(status, Limits(100))]
+
+    assert "Usage on this node: 9.0 GiB idle" in lines
+    assert (
+        "Usage in the cluster: 9.0 GiB idle, 2.0 GiB added, 1.0 GiB pinned, 1.0 GiB young" in lines
+    )
+    start = lines.index("node that keeps most kept largest reason next reason") + 1
+    assert lines[start:][:3] == [
+        "n3 3.0 GiB 2.0 GiB added 1.0 GiB young",
+        "n2 1.0 GiB 1.0 GiB pinned",
+        "",
+    ]
