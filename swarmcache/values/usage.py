@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Mapping
 from enum import StrEnum
 
+from swarmcache.values.units import rounded_size
+
 
 class Use(StrEnum):
     """Why bytes are in a cache. Of those that apply to a copy, the first counts."""
@@ -23,15 +25,30 @@ class Use(StrEnum):
     OVERHEAD = "overhead"  # the index, directories and links
 
 
+NO_USAGE = {use.value: 0 for use in Use}
+
 # Bytes by the name of a user and by reason. What belongs to no user is under "".
 UsageByUser = Counter[tuple[str, Use]]
 
-_NOT_KEPT = (Use.IDLE, Use.OVERHEAD)
+# The reasons for which room cannot be evicted, each as it follows a size in a message.
+PHRASES = {
+    Use.PINNED: "are pinned",
+    Use.CLAIMED: "are claimed by running jobs",
+    Use.HELD: "are held by programs",
+    Use.IN_USE: "are in use",
+    Use.YOUNG: "were used within cache.min_age",
+    Use.JOB_TREES: "are in the trees of jobs",
+    Use.ADDED: "were added by jobs",
+    Use.UNFINISHED: "are being fetched",
+    Use.OUTPUTS: "are outputs of cf -d",
+}
+# Those that last as long as a job does.
+OF_JOBS = (Use.CLAIMED, Use.HELD, Use.IN_USE, Use.JOB_TREES, Use.ADDED)
 
 
 def by_reason(usage: UsageByUser) -> dict[str, int]:
     """The bytes of all users together, for each reason."""
-    totals = {use.value: 0 for use in Use}
+    totals = dict(NO_USAGE)
     for (_, use), size_bytes in usage.items():
         totals[use] += size_bytes
     return totals
@@ -48,10 +65,15 @@ def by_user(usage: UsageByUser) -> dict[str, dict[str, int]]:
 
 def kept(usage: Mapping[str, int]) -> list[tuple[Use, int]]:
     """The reasons for which room cannot be evicted, with their bytes, the largest first."""
-    sizes = Counter({use: usage.get(use, 0) for use in Use if use not in _NOT_KEPT})
+    sizes = Counter({use: usage.get(use, 0) for use in PHRASES})
     return (+sizes).most_common()
 
 
 def kept_bytes(usage: Mapping[str, int]) -> int:
     """The room that cannot be evicted."""
     return sum(size_bytes for _, size_bytes in kept(usage))
+
+
+def kept_text(usage: Mapping[str, int]) -> str:
+    """``kept`` for a message, such as ``3.0 GiB are pinned, 1.0 GiB are in use``."""
+    return ", ".join(f"{rounded_size(size)} {PHRASES[use]}" for use, size in kept(usage))

@@ -13,6 +13,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.index.rows import Entry
 from swarmcache.values.ids import CopyId, DirectoryId, as_version_ids
+from swarmcache.values.usage import Use
 
 # Whether the claim of a user's job on a key gives way.
 Waiver = Callable[[User, Job, bytes], bool]
@@ -32,6 +33,17 @@ class Reason(IntEnum):
     HELD = 4
     CLAIMED = 5
     PINNED = 6
+
+
+USES = {
+    Reason.NONE: Use.IDLE,
+    Reason.PART: Use.IN_USE,
+    Reason.YOUNG: Use.YOUNG,
+    Reason.IN_USE: Use.IN_USE,
+    Reason.HELD: Use.HELD,
+    Reason.CLAIMED: Use.CLAIMED,
+    Reason.PINNED: Use.PINNED,
+}
 
 
 class Stay(NamedTuple):

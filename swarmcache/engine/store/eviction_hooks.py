@@ -82,6 +82,8 @@ class EvictionHooks:
     asker: Callable[[str], Asker | None] = lambda user_name: None
     running_among: Callable[[Set[Job]], Set[Job]] = lambda jobs: jobs
     holders: dict[CopyId, list[Job | None]] = field(default_factory=dict)  # see ``DiskSet.hold``
+    # By name: the monotonic time at which each user was last refused for lack of room.
+    refused_s: dict[str, float] = field(default_factory=dict)
     # Versions whose recent requests all came from ``iter_files`` or an aborted build, oldest first,
     # with the monotonic time of the last one. See ``Cache.stream``.
     streamed: dict[VersionId, float] = field(default_factory=dict)

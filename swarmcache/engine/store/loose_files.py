@@ -31,14 +31,16 @@ _OUTPUTS = b"/" + os.fsencode(OUTPUTS_DIRECTORY)
 _COUNTED_TOPS = (BIN_PREFIX, b"/" + VIEW_PREFIX)
 
 
-def count_loose_files(disks: Sequence[Registry], usage: UsageByUser) -> Iterator[None]:
-    """Add the loose files to ``usage``, some with each ``next``. Raises LocalError."""
+def count_loose_files(disks: Sequence[Registry]) -> Iterator[None]:
+    """Renew ``Registry.loose``. Each ``next`` counts some files. Raises LocalError."""
     for disk in disks:
         with suppress(DiskFailed):
             with disk.gate.visit():
                 users = disk.replicas.tree.users()
+            usage = UsageByUser()
             for user in users:
                 yield from _Walk(disk, user, usage).steps()
+            disk.loose = usage
 
 
 class _Walk:

@@ -31,8 +31,9 @@ from swarmcache.engine.store.downloads.partial import (
     journal_size_bytes,
 )
 from swarmcache.engine.store.downloads.partial_files import JOURNAL_SUFFIX, commit
+from swarmcache.engine.store.eviction import refusals
 from swarmcache.engine.store.eviction.evictor import Estimates, Evictor
-from swarmcache.engine.store.eviction.victims import Search, why_not_enough
+from swarmcache.engine.store.eviction.victims import Search
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.repairs import Repairs
 from swarmcache.engine.store.space import (
@@ -157,6 +158,8 @@ class PartialStore:
                     earmark.restore()
                 if reason.reason_code == ReasonCode.USER_LIMIT:
                     raise
+                if wanted.user:
+                    self._store.hooks.refused_s[wanted.user] = time.monotonic()
 
                 # Combine the first refusal with the reason why eviction did not help.
                 if refusal.reason_code == ReasonCode.USER_LIMIT:
@@ -164,7 +167,8 @@ class PartialStore:
                 size = rounded_size(reserved_bytes)
                 fetched = f"{size} are reserved for files that are being fetched, "
                 why = f"{fetched if reserved_bytes else ''}{reason.problem}"
-                raise NoSpace(f"{refusal.problem}: {why}", remedy=refusal.remedy) from reason
+                remedy = reason.remedy or refusal.remedy
+                raise NoSpace(f"{refusal.problem}: {why}", remedy=remedy) from reason
             finally:
                 self.account.evicting_for = None
 
@@ -442,7 +446,8 @@ class PartialStore:
             rest = replace(demand, size_bytes=demand.size_bytes - over_bytes)
             spare_bytes = estimates.spare_bytes() + estimates.outdated_bytes(outdated)
             if missing_bytes > spare_bytes + estimates.yielded_bytes(rest):  # so evict none in vain
-                raise NoSpace(why_not_enough(Search(self._registry).kept(), evictor.why_young()))
+                search = Search(self._registry, measure=account.missing_bytes(demand)[1])
+                raise refusals.refusal(search.kept(demand.user), evictor.why_young())
         try:
             evictor.lower_charge(demand, over_bytes, outdated)
         except NoSpace as error:

@@ -9,13 +9,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache
 
 from swarmcache.directories.store.catalog import select
-from swarmcache.directories.store.stays import Reason, Stay, Stays
+from swarmcache.directories.store.stays import USES, Reason, Stay, Stays
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.cache_listing import pin_owner_name
 from swarmcache.engine.store.disk_set import DiskSet
 from swarmcache.engine.store.index.rows import Entry
-from swarmcache.engine.store.usage import USES
 from swarmcache.engine.wire.control import HeldReplica, ReplicaUser
 from swarmcache.engine.wire.snapshot import is_synthetic
 from swarmcache.system.files.disk_calls import disk_errors

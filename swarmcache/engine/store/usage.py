@@ -2,7 +2,7 @@
 
 A file that several users have counts for those who keep it, in equal parts. If Ann's running job
 and Bob's ended one have got the same 10 GB, they are claimed by Ann, and Bob has none. So the
-figures add up to what ``du`` shows, together with those of ``loose_files.py``.
+figures add up to what ``du`` shows. Only those of ``loose_files.py`` come from an earlier walk.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-from swarmcache.directories.store.stays import Reason, Stay, Stays
+from swarmcache.directories.store.stays import USES, Reason, Stay, Stays
 from swarmcache.engine.logic.pin_owners import OWNER_MIN
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.disk_set import DiskSet
@@ -25,16 +25,6 @@ from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, VersionId
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.usage import UsageByUser, Use
-
-USES = {
-    Reason.NONE: Use.IDLE,
-    Reason.PART: Use.IN_USE,
-    Reason.YOUNG: Use.YOUNG,
-    Reason.IN_USE: Use.IN_USE,
-    Reason.HELD: Use.HELD,
-    Reason.CLAIMED: Use.CLAIMED,
-    Reason.PINNED: Use.PINNED,
-}
 
 Keeper = tuple[Reason, str]  # with the name of a user
 
@@ -68,7 +58,7 @@ class _Tally:
             if (cached := copies.get(summary.directory_id)) is None:
                 continue
             reason, user = stays[summary.directory_id].reason, summary.user
-            added_bytes = min(cached.record.added_bytes, summary.own_bytes) if reason else 0
+            added_bytes = summary.added_bytes if reason else 0
             is_unfinished = cached.busy and not cached.record.is_finished
             self.usage[user, Use.ADDED] += added_bytes
             use = Use.UNFINISHED if is_unfinished else USES[reason]
@@ -125,7 +115,7 @@ class _Tally:
             self.usage[user, USES[top_reason]] += row.stored_bytes // len(users)
 
     def add_rest(self, disk: CacheDir) -> None:
-        """Add the downloads, the trees of jobs and the daemon's own files."""
+        """Add the downloads, the trees of jobs, the loose files and the daemon's own."""
         account, idle_partials = disk.account, IdlePartials(disk.store)
         for version_id, size_bytes in list(account.partials.items()):
             is_idle = idle_partials.find(version_id) and version_id not in disk.partials.open
@@ -136,6 +126,7 @@ class _Tally:
 
         for user, _, size_bytes in disk.views.usage():
             self.usage[user, Use.JOB_TREES] += size_bytes
+        self.usage += disk.registry.loose
         with disk_errors("measure the index"):
             for fd in (disk.root.own_fd, disk.store.objects.fd):
                 self.usage["", Use.OVERHEAD] += _entries_bytes(fd)

@@ -420,8 +420,9 @@ class Heartbeat(Message, tag="heartbeat"):
     ``hung`` lists all file servers at which the node has hung transfers; it is sent before their
     leases are returned. For display, ``progress`` has the node's largest downloads, and
     ``disks_lost`` counts its cache directories that are out of use. ``disk_full``: not even
-    eviction would make room. ``usage``: the bytes in its cache, by reason. ``site``: the node's
-    whole site list, if anything in it has changed.
+    eviction would make room. ``usage``: the bytes in its cache, by reason.
+    ``recent_fallbacks``: those of the last hour. ``site``: the node's whole site list, if anything
+    in it has changed.
     """
 
     clock_s: float
@@ -434,6 +435,7 @@ class Heartbeat(Message, tag="heartbeat"):
     hung: HungMounts = []
     disk_full: bool = False
     usage: dict[Use, Count] = {}
+    recent_fallbacks: Annotated[dict[Name, Count], Meta(max_length=REASON_CODES_MAX)] = {}
     site: SiteCopies | None = None
 
 

@@ -18,6 +18,15 @@ class PathKeys(TypedDict):
     path_base64: NotRequired[str]  # the exact bytes of ``path``, if they are not UTF-8
 
 
+class Keeper(TypedDict):
+    """A job or process that keeps a copy from being evicted."""
+
+    # ``job`` of a scheduler, ``session``, ``process``, or ``another user`` if you may not see it
+    kind: str
+    id: str  # the number of the job, session or process; empty for ``another user``
+    user: str  # the name of its user; empty for ``another user``
+
+
 class CachedFile(PathKeys):
     """A cached file, an unpacked archive or, with ``--directories``, a cached directory."""
 
@@ -29,11 +38,13 @@ class CachedFile(PathKeys):
     pinned_by: list[str]  # the names of the users who have pinned it
     verified: bool  # false while it must be checked before its next use, as after a crash
     in_use: bool  # a process has it open, or a client holds it
+    # why it stays: ``pinned``, ``claimed``, ``held``, ``in_use`` or ``young``; otherwise ``idle``
+    reason: str
+    kept_by: list[Keeper]  # up to eight of those that keep it
     replicas_elsewhere: int | None  # the number of other nodes that have it; null if unknown
     files: NotRequired[int]  # for a directory, the number of its files
     unpacked: NotRequired[bool]  # true for an unpacked archive, whose ``path`` is the archive's
     outdated: NotRequired[bool]  # true if the node knows that the original has changed since
-    claimed: NotRequired[bool]  # true if it stays because a running job has got it
     cached_by: NotRequired[list[str]]  # only for root: the first few users who are charged for it
 
 

@@ -155,6 +155,7 @@ class Node(TrackerSession):
     read_bytes: int  # the bytes from file servers
     hit_bytes: int  # the total size of the cache hits
     fallbacks: dict[str, int]  # the requests that got the original path, by reason
+    recent_fallbacks: dict[str, int]  # those of the last hour, for the reasons that had any
     evictions: Evictions  # what it has evicted
     shortage: Shortage | None  # null unless requests have recently lacked room
     # the times of requests, by ``hit``, ``miss`` and ``fallback``
@@ -209,6 +210,7 @@ class ConnectedNode(Disk):
     disks_lost: int  # the number of its cache directories that are out of use
     disk_full: bool  # not even eviction would make room in its cache
     usage: dict[str, int]  # the bytes in its cache directories, by reason
+    recent_fallbacks: dict[str, int]  # its requests that got the original path in the last hour
     version: str  # its version of swarmcache; empty if it reports none
     replicas: int  # the number of items that it offers to peers; many small files can be one
     leases: int  # the number of slots that it holds
@@ -269,7 +271,7 @@ class Torrent(TypedDict):
 
 
 class LostNode(TypedDict):
-    """A node that was connected to the tracker within the last day, but is not now."""
+    """A node that the tracker has lost since its start, within the last day."""
 
     node: str  # the node's address, as ``HOST:PORT``
     name: str  # the node's host name

@@ -129,6 +129,10 @@ class OpenFiles:
         older_files = (file for file in created_s if created_s[file] <= began_s)
         return _seen_among(older_files, scan, self._file_systems)
 
+    def process_of(self, file: FileId) -> int | None:
+        """A process that uses one of the files that ``among`` has returned."""
+        return self._seen.pids.get(file[1])
+
     def _scan(self) -> None:
         began_s = time.time()
         self._seen = scan_processes(self._file_systems, but=os.getpid(), identify=True)

@@ -51,6 +51,8 @@ class Scan:
     mapped: set[FileId] = field(default_factory=set)  # on any file system
     paths: set[bytes] = field(default_factory=set)  # open, mapped, root and working directories
     words: set[bytes] = field(default_factory=set)  # arguments and environment variables
+    # A process for each path and word, and for the inode of each open or mapped file.
+    pids: dict[bytes | int, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,20 +85,35 @@ def scan_processes(
     processes = [f"/proc/{pid}" for pid in procfs.process_ids() if pid != but]
     scan = _scan_roots(processes, file_systems)
     mount_ids = {mount.mount_id for mount in scan.mounts}
-    for process in processes:
-        with _gone_or_hidden():
-            if identify:
-                scan.opened.update(_open_files(process, mount_ids))
-            else:
-                scan.paths.add(os.readlink(f"{process}/cwd".encode()))
-        with _gone_or_hidden():
-            files = _files_of(process, descriptors=not identify)
-            scan.paths |= files.paths
-            scan.mapped |= files.mapped
-            if naming is not None:
-                scan.words.update(word for word in procfs.words_of(process) if naming in word)
+    for process in reversed(processes):  # a parent's id then mostly replaces its children's
+        found = _scan_process(process, mount_ids if identify else None, naming)
+        scan.opened |= found.opened
+        scan.mapped |= found.mapped
+        scan.paths |= found.paths
+        scan.words |= found.words
+
+        inodes = (inode for _, inode in found.opened | found.mapped)
+        used = inodes if identify else found.paths | found.words
+        scan.pids.update(dict.fromkeys(used, int(os.path.basename(process))))
     for process in _at_rest.copy().keys() - set(processes):
         _at_rest.pop(process, None)
+    return scan
+
+
+def _scan_process(process: str, mount_ids: Set[int] | None, naming: bytes | None) -> Scan:
+    """With ``mount_ids``, identify the files that are open there. Raises OSError."""
+    scan = Scan()
+    with _gone_or_hidden():
+        if mount_ids is None:
+            scan.paths.add(os.readlink(f"{process}/cwd".encode()))
+        else:
+            scan.opened.update(_open_files(process, mount_ids))
+    with _gone_or_hidden():
+        files = _files_of(process, descriptors=mount_ids is None)
+        scan.paths |= files.paths
+        scan.mapped |= files.mapped
+        if naming is not None:
+            scan.words.update(word for word in procfs.words_of(process) if naming in word)
     return scan
 
 

@@ -31,6 +31,7 @@ from swarmcache.engine.wire.local import (
     AboutCache,
     AboutFile,
     CachedFile,
+    Keeper,
     Ls,
     Outcome,
     Pin,
@@ -43,6 +44,7 @@ from swarmcache.system.console import EXIT_FAILED, report
 from swarmcache.tools.kept_cache import client_of_cache
 from swarmcache.values.escapes import escape_controls
 from swarmcache.values.units import rounded_size
+from swarmcache.values.usage import Use
 
 # The sort order "none" has no key: files are printed as they arrive.
 SORT_KEYS: dict[str, Callable[[CachedFile], tuple[float, bytes]]] = {
@@ -66,9 +68,10 @@ FORMATS = {
     "state": "<10",
     "pinned by": "<10",
     "cached by": "<10",
+    "kept by": "<15",
 }
-TERMINAL_FORMATS = FORMATS | {"age": ">4", "used": ">4", "state": "<6"}
-HIDDEN_FIRST = ("cached by", "pinned by", "replicas", "age")
+TERMINAL_FORMATS = FORMATS | {"age": ">4", "used": ">4", "state": "<12"}
+HIDDEN_FIRST = ("cached by", "pinned by", "kept by", "replicas", "age")
 PATH_MIN_COLUMNS = 48
 
 
@@ -113,8 +116,13 @@ def ls(
     """List this node's cached files, or those at or below PATH.
 
     The column "age" is the time since the file was cached, and "used" the time since its last use.
-    "replicas" counts the other nodes that hold it ("-" if the tracker is unreachable). "state"
-    shows whether a process has it open; an "unverified" copy is hashed again before its next use.
+    "replicas" counts the other nodes that hold it ("-" if the tracker is unreachable). An
+    "unverified" copy is hashed again before its next use.
+
+    Otherwise "state" says why a copy is not evicted: it is "in use" by a process, "pinned",
+    "claimed" by a running job, or "young" if it was used within cache.min_age. An "idle" one may be
+    evicted. "kept by" names the job, session or process. Unless you are root, those of other users
+    are shown as "another user".
 
     Root sees all files and, under "cached by", the users who asked for them. Other users see only
     their own. A copy is marked "outdated" once a request has found its original changed.
@@ -124,9 +132,9 @@ def ls(
 
     Unfinished downloads take space too, such as those of a cancelled job. Each is named on stderr.
 
-    On a narrow terminal, some columns are hidden and long paths are shortened. The column "pinned
-    by" names the users who protect a file from eviction; if it is hidden, "state" says "pinned"
-    instead. To see everything, use a pipe: swarmcache ls | less -S
+    On a narrow terminal, some columns are hidden and long paths are shortened. If "kept by" is
+    hidden, "state" names the job or process instead. To see everything, use a pipe: swarmcache ls |
+    less -S
 
     Exit code 1: nothing is cached at a PATH.
     """
@@ -333,6 +341,8 @@ def file_fields(file: CachedFile) -> json_output.CachedFile:
         "pinned_by": file.pinned_by,
         "verified": file.verified,
         "in_use": file.in_use,
+        "reason": file.reason,
+        "kept_by": [{"kind": each.kind, "id": each.id, "user": each.user} for each in file.kept_by],
         "replicas_elsewhere": file.replicas_elsewhere,
     }
     add_exact_path(fields, file.path)
@@ -342,8 +352,6 @@ def file_fields(file: CachedFile) -> json_output.CachedFile:
         fields["unpacked"] = True
     if file.outdated:
         fields["outdated"] = True
-    if file.claimed:
-        fields["claimed"] = True
     if file.cached_by is not None:
         fields["cached_by"] = file.cached_by
     return fields
@@ -384,8 +392,10 @@ class FileTable:
         """The line of one file. ``-`` means no pins, or an unknown replica count."""
         cells, path, kind = _cells(file), shown_path(file.path), _kind_text(file)
         kind += " (outdated)" if file.outdated else ""
+        if file.kept_by and "kept by" not in self._formats and file.verified:
+            cells["state"] = _keeper_text(file.kept_by[0])
         if file.pinned_by and "pinned by" not in self._formats and file.verified:
-            cells["state"] = "pinned"
+            cells["state"] = Use.PINNED
         start = self._aligned(cells)
         if self._width is not None:
             path = shortened(path, max(self._width - len(start + kind), PATH_MIN_COLUMNS // 3))
@@ -408,7 +418,12 @@ def _cells(file: CachedFile) -> dict[str, str]:
         "state": _state_text(file),
         "pinned by": _users_text(file.pinned_by),
         **({"cached by": _users_text(users)} if isinstance(users, list) else {}),
+        "kept by": ",".join(map(_keeper_text, file.kept_by)) or "-",
     }
+
+
+def _keeper_text(keeper: Keeper) -> str:
+    return escape_controls(f"{keeper.kind} {keeper.id}".rstrip())
 
 
 def _users_text(names: list[str]) -> str:
@@ -425,6 +440,4 @@ def _kind_text(file: CachedFile) -> str:
 def _state_text(file: CachedFile) -> str:
     if not file.verified:
         return "unverified"
-    if file.in_use:
-        return "in use"
-    return "claimed" if file.claimed else "idle"
+    return "in use" if file.in_use else file.reason

@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec import structs
 
@@ -25,11 +25,13 @@ from swarmcache.engine.logic.pin_owners import OWNER_MIN, OWNER_NAME
 from swarmcache.engine.store.cache_listing import Removal
 from swarmcache.engine.store.eviction.remover import postpone_removal
 from swarmcache.engine.store.index.rows import USERS_MAX, Entry
-from swarmcache.engine.wire.local import CachedFile, Outcome
+from swarmcache.engine.wire.local import CachedFile, Keeper, Outcome
+from swarmcache.tools.cache.keepers import keepers_of, reason_of, with_directories
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, VersionId
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.units import rounded_size
+from swarmcache.values.usage import Use
 
 FETCHED = "it is being fetched, and was left alone"
 POSTPONED = "a running job has it mounted: it is removed when that job ends, or now with --force"
@@ -44,6 +46,13 @@ CORRUPT = "it is corrupt or missing; the next get of its directory restores it"
 CHANGED = "a file in it was changed or removed; the next get --extract unpacks it again"
 REPLACED = "not verified, since a later request has replaced it; get its directory to renew it"
 _PAGE_MAX = 256
+
+
+class Kept(NamedTuple):
+    """Why a copy stays, and a process that uses it."""
+
+    stay: Stay = Stay()
+    pid: int | None = None
 
 
 class Stored(Protocol):
@@ -85,7 +94,7 @@ class Page(Protocol):
     def items(self) -> Sequence[Stored]: ...
 
     def describe(
-        self, *, with_users: bool, whole: bool
+        self, reader: User, *, whole: bool
     ) -> AsyncIterator[Sequence[CachedFile | Outcome]]:
         """The lines of ``ls``. ``whole``: one for a directory, not one for each of its files."""
 
@@ -132,6 +141,7 @@ class StoredFile:
     owners: Iterable[User | None]
     mounted: Sequence[MountedCopy]
     is_announced: bool  # the reply for one of those directories has reported the postponement
+    directories: Sequence[Kept] = ()  # for ``ls``: why the listed ones that have the file stay
 
     @property
     def version_id(self) -> VersionId:
@@ -241,12 +251,15 @@ class FilePage:
     context: Context
     items: Sequence[StoredFile]
 
-    async def describe(self, *, with_users: bool, whole: bool) -> AsyncIterator[list[CachedFile]]:
+    async def describe(self, reader: User, *, whole: bool) -> AsyncIterator[list[CachedFile]]:
         context, entries = self.context, [item.entry for item in self.items]
         version_ids = [item.version_id for item in self.items]
-        (holders, _), (stays, names) = await asyncio.gather(
-            context.pending.holders(version_ids), context.on_disk(self._stays_and_pins, version_ids)
+        (holders, _), states, names = await asyncio.gather(
+            context.pending.holders(version_ids),
+            context.on_disk(self._states, version_ids, reader),
+            context.on_disk(self._pin_names),
         )
+        with_users = reader.uid == 0
         users = await context.on_disk(context.cache.charged, version_ids) if with_users else {}
         now_s = time.time()
         yield [
@@ -259,25 +272,43 @@ class FilePage:
                 copies=entry.copies,
                 pinned_by=[names[uid] for uid in entry.pinned_by],
                 verified=entry.replica.trusted,
-                in_use=_is_in_use(stays[entry.replica.version_id]),
+                in_use=states[number].in_use,
                 replicas_elsewhere=None if holders is None else holders[number].count,
                 cached_by=sorted(users.get(entry.replica.version_id, ()))[:USERS_MAX]
                 if with_users
                 else None,
                 outdated=entry.outdated,
-                claimed=bool(stays[entry.replica.version_id].claimed_by),
+                reason=states[number].reason,
+                kept_by=states[number].kept_by,
             )
             for number, entry in enumerate(entries)
         ]
 
-    def _stays_and_pins(
-        self, version_ids: list[VersionId]
-    ) -> tuple[dict[CopyId, Stay], dict[int, str]]:
-        """Why the files stay, and the names of the users who pinned any. Blocks."""
+    def _pin_names(self) -> dict[int, str]:
+        """The names of the users who have pinned any of the files. Blocks."""
         uids = {uid for item in self.items for uid in item.entry.pinned_by}
-        names = dict(zip(uids, user_names(uids), strict=True))
+        return dict(zip(uids, user_names(uids), strict=True))
+
+    def _states(self, version_ids: list[VersionId], reader: User) -> list[_State]:
+        """Blocks."""
         cache = self.context.cache
-        return cache.why(version_ids, cache.in_use(version_ids)), names
+        in_use = cache.in_use(version_ids)
+        stays, pids = cache.why(version_ids, in_use), cache.processes_using(in_use)
+
+        states = []
+        for item in self.items:
+            own = stays[item.version_id]
+            stay = with_directories(own, (each.stay for each in item.directories))
+            in_directories = (each.pid for each in item.directories if each.pid)
+            pid = pids.get(item.version_id) or next(in_directories, None)
+            states.append(_State(_is_in_use(own), reason_of(stay), keepers_of(stay, pid, reader)))
+        return states
+
+
+class _State(NamedTuple):
+    in_use: bool
+    reason: Use
+    kept_by: list[Keeper]
 
 
 def _is_in_use(stay: Stay) -> bool:
@@ -303,7 +334,8 @@ class StoredDirectory:
 
     ``earlier``: the directories that the request has handled already, whose files are not repeated.
     ``answered``: the ids of the large files that have had a reply; the rest follow as single files.
-    ``mounted``: the copies that jobs have mounted, whose removal has to wait.
+    ``pid``: a process that uses it. ``mounted``: the copies that jobs have mounted, whose removal
+    has to wait.
     """
 
     context: Context
@@ -311,6 +343,7 @@ class StoredDirectory:
     earlier: Sequence[Selected]
     answered: set[VersionId]
     stay: Stay
+    pid: int | None
     mounted: Sequence[MountedCopy]
 
     @property
@@ -413,7 +446,7 @@ class StoredDirectory:
         return Outcome(path, True, "", size_bytes, 0)
 
     async def describe(
-        self, *, with_users: bool, whole: bool
+        self, reader: User, *, whole: bool
     ) -> AsyncIterator[Sequence[CachedFile | Outcome]]:
         """Yield the lines of ``ls``: one for a ``whole`` directory, or else one per small file."""
         selected, record, now_s = self.selected, self.selected.record, time.time()
@@ -428,10 +461,11 @@ class StoredDirectory:
             verified=record.complete,
             in_use=_is_in_use(self.stay),
             replicas_elsewhere=None,
-            cached_by=[record.user.name] if with_users else None,
+            cached_by=[record.user.name] if reader.uid == 0 else None,
             unpacked=record.scope is Scope.EXTRACTION,
             outdated=record.outdated,
-            claimed=bool(self.stay.claimed_by),
+            reason=reason_of(self.stay),
+            kept_by=await self.context.on_disk(keepers_of, self.stay, self.pid, reader),
         )
         if whole and not selected.part:
             large_files = await self.context.on_disk(selected.large_files)

@@ -69,6 +69,7 @@ from swarmcache.tools.doctor.findings import (
     error_finding,
     name_list,
 )
+from swarmcache.tools.doctor.use_checks import check_fallbacks, check_pins
 from swarmcache.values.file_servers import file_server_of
 from swarmcache.values.locations import NO_JOB, is_swarm_socket, job_of, swarm_prefix
 from swarmcache.values.path_expansion import expand_path
@@ -134,11 +135,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
         report.add([Finding(error.problem, str(config.daemon.socket), remedy)])
         report.add(check_tracker(config))
     else:
-        report.add(check_daemon(config, status))
-        report.add(check_mounts(config, status))
-        report.add(check_members(status))
-        report.add(check_ports(status))
-        report.add(check_connections(status["node"], status.get("cluster")))
+        report.add(_check_node(config, client, status))
         if listens_at.parent.name.startswith(swarm_prefix(listener_uid)):
             what = "this is the swarm of a job, which sets its own secret, addresses and cache"
             report.add([Note(what, str(listens_at)), *check_job(config)])
@@ -157,6 +154,17 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     report.add(check_file_servers(config))
     report.add(check_directories(config, status, daemon_uid))
     return report
+
+
+def _check_node(config: Config, client: Client, status: Document) -> Found:
+    """The checks of a running daemon that any user can make."""
+    yield from check_daemon(config, status)
+    yield from check_mounts(config, status)
+    yield from check_members(status)
+    yield from check_ports(status)
+    yield from check_connections(status["node"], status.get("cluster"))
+    yield from check_fallbacks(status["node"], status.get("cluster"))
+    yield from check_pins(client, status["node"])
 
 
 def _without_installation(error: SwarmcacheError, loaded: Loaded) -> Finding | None:
@@ -235,6 +243,7 @@ def _check_cluster(config: Config, cluster: Cluster) -> Found:
     yield from check_tracker_encryption(config, cluster)
     yield from _check_hung_nodes(cluster)
     yield from check_disks(cluster)
+    yield from check_fallbacks(None, cluster)
     yield from check_site_list(cluster)
     for server in cluster["file_servers"]:
         if server["slots_max"] != (configured := config.slots_max(server["name"])):

@@ -38,8 +38,11 @@ def doctor(
     Checks the settings, the secret, the daemon and the tracker. As root or the daemon's user, it
     also checks the cache directories. Without a daemon, it says whether "run" will work.
 
+    It warns of each reason for which jobs got original paths in the last hour, with the nodes, and
+    of this node's pins whose originals are gone.
+
     Exit code 0: no problems were found. 1: at least one was, such as a missing daemon. A warning
-    about the disks of other nodes does not count.
+    does not count.
     """
     if clean:
         from swarmcache.tools.doctor.clean import clean as clean_up

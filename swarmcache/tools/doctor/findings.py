@@ -40,7 +40,7 @@ class Note:
 
 @dataclass(frozen=True)
 class Caution(Note):
-    """A warning about other nodes. Like any note, it does not change the exit code."""
+    """A warning about other nodes or jobs. Like any note, it does not change the exit code."""
 
     do: str
 

@@ -124,6 +124,7 @@ class StatusHandler:
             "uploaded_bytes": context.traffic.uploaded_bytes,
             "hit_bytes": context.state.session.hit_bytes,
             "fallbacks": context.state.session.fallbacks.copy(),
+            "recent_fallbacks": context.state.session.recent_fallbacks.counts(now_s()),
             "evictions": describe_evictions(context.cache.hooks.evictions.totals),
             "shortage": self._shortage,
             "get_durations": context.outcomes.durations(),

@@ -116,6 +116,7 @@ class Cluster:
         before = self.nodes[name].status()["node"]
 
         with Client(self.nodes[name].socket) as client:
+            client.connections.claims = False  # each request stands for a job that then ends
             if top is None:
                 copies = [Path(copy) for copy in client.get_many(files, strict=True)]
             else:

@@ -68,6 +68,7 @@ def test_verify_finds_a_corrupt_small_file_and_get_restores_it(cluster, model):
 
 def test_a_file_of_a_directory_is_a_hit_and_a_hold_keeps_the_directory(cluster, model):
     with Client(cluster.a.socket) as client:
+        client.connections.claims = False
         copy = Path(client.get(model, strict=True))
         for path in (model / "config", copy / "config"):
             answer = client.get(path, strict=True)

@@ -67,8 +67,8 @@ def test_a_named_copy_stays_whatever_characters_its_path_has(node, client, tmp_p
 
 @pytest.mark.parametrize("rest", ["", "/file", ":/other", " --flag", "'", ", b", ". Next"])
 def test_a_path_is_named_unless_another_name_only_begins_like_it(rest):
-    assert b"/cache/data" in UsedPaths(set(), {b"X=/cache/data2:/cache/data" + rest.encode()})
-    assert b"/cache/data" not in UsedPaths(set(), {b"/cache/data2 /cache/data.old /cache/data-b"})
+    assert b"/cache/data" in UsedPaths({}, {b"X=/cache/data2:/cache/data" + rest.encode(): 1})
+    assert b"/cache/data" not in UsedPaths({}, {b"/cache/data2 /cache/data.old /cache/data-b": 1})
 
 
 def test_a_mapped_file_keeps_a_copy_with_a_line_break_in_its_path(node, client, tmp_path):

@@ -108,13 +108,13 @@ def test_ls_shows_what_is_cached(node: LocalNode, sources: Path) -> None:
 
     heading, row = table.stdout.decode().splitlines()
     for_root = os.geteuid() == 0
-    columns = f"size age used replicas state pinned by {'cached by' * for_root} path"
+    columns = f"size age used replicas state pinned by {'cached by' * for_root} kept by path"
     assert heading.split() == columns.split()
-    size, unit, age, used, replicas, _, pinned_by, *cached_by, path = row.split()
+    size, unit, age, used, replicas, state, pinned_by, *cached_by, _, path = row.split()
     assert cached_by == listed.pop("cached_by", []) == ["root"] * for_root
     assert (size, unit, replicas, path) == ("3.0", "MiB", "0", str(file))
     assert age.endswith("s") and used.endswith("s")
-    assert pinned_by == OWN_NAME
+    assert (state, pinned_by) == ("pinned", OWN_NAME)
     assert (table.returncode, table.stderr) == (0, b"")
     assert 0 <= listed.pop("idle_s") <= listed.pop("age_s") <= PATIENCE_S
     assert len(listed.pop("version_id")) == 64
@@ -124,6 +124,8 @@ def test_ls_shows_what_is_cached(node: LocalNode, sources: Path) -> None:
         "copies": [os.fsdecode(copy)],
         "size_bytes": 3 * MIB,
         "pinned_by": [pinned_by],
+        "reason": "pinned",
+        "kept_by": [],
         "verified": True,
         "replicas_elsewhere": 0,
     }
@@ -353,7 +355,7 @@ def test_a_file_in_use_is_marked_and_can_still_be_removed(node: LocalNode, sourc
         states = [row.split()[5:7] for row in node.run("ls", "--sort=path").stdout.splitlines()]
         done = node.run("rm", used, idle)
 
-        assert states[1][0] == b"idle" and states[2] == [b"in", b"use"]
+        assert states[1][0] == b"young" and states[2] == [b"in", b"use"]
         assert done.returncode == 0
         assert done.stderr.decode() == (
             f"swarmcache: '{used}': it is in use: its space is freed when it is closed\n"
@@ -453,7 +455,7 @@ def test_a_held_file_is_not_evicted_until_the_connection_closes(
         refused = node.run("get", second)
 
         assert refused.stdout == bytes(second) + b"\n"
-        assert b"in use" in refused.stderr
+        assert b"held by programs" in refused.stderr
         assert [(f["path"], f["in_use"]) for f in node.listed()] == [(str(first), True)]
     wait_until(
         lambda: not any(f["in_use"] for f in node.listed()), PATIENCE_S, "the hold to be released"
@@ -677,7 +679,7 @@ def test_ls_without_a_path_asks_for_everything(tmp_path: Path) -> None:
 
         assert [asked.request for asked in daemon.asked] == [Ls([])]
     assert done.stdout.decode().splitlines()[1].split() == (
-        ["10", "B", "1s", "1s", "3", "in", "use", "-", "/nfs/f"]
+        ["10", "B", "1s", "1s", "3", "in", "use", "-", "-", "/nfs/f"]
     )
 
 

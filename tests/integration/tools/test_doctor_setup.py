@@ -11,12 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.config.listing import describe, differences
 from swarmcache.engine.config.loading import load_with_origins
 from swarmcache.engine.wire.local import NodeStatus
+from swarmcache.errors import REASON_CODES
 from swarmcache.tools.doctor.checks import examine
+from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
-from tests.support.local_daemons import LocalDaemons, LocalNode
+from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import ScriptedDaemon
 
 
@@ -94,6 +97,10 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNode]:
 
 @pytest.fixture
 def head(node: LocalNode, tmp_path: Path) -> Path:
+    return head_of(node, tmp_path)
+
+
+def head_of(node: LocalNode, tmp_path: Path) -> Path:
     """The settings of a head whose tracker is that of ``node``."""
     write_secret(tmp_path)
     settings = tmp_path / "config.toml"
@@ -113,6 +120,27 @@ def test_a_head_needs_no_daemon_unless_it_had_one(node: LocalNode, head: Path):
 
     head.with_name("cache").joinpath(".swarmcache").mkdir(0o700, parents=True)
     assert f"remove {head.with_name('cache')}" in wrong(None, head)[0]
+
+
+@pytest.mark.slow
+def test_each_kind_of_recent_fallback_is_named_with_its_node(tmp_path: Path):
+    def warnings(socket, config):
+        cautions = examine(socket, config).cautions
+        return {each.what: each.where for each in cautions if "original paths" in each.what}
+
+    write_secret(tmp_path)
+    with LocalDaemons(tmp_path) as local:
+        local.start_tracker(SECRET_SETTINGS)
+        node = local.start_daemon(settings=SECRET_SETTINGS)
+        head = head_of(node, tmp_path)
+        with Client(node.socket) as client:
+            client.connections.report_fallbacks(2 * REASON_CODES)
+        wait_until(lambda: warnings(None, head), PATIENCE_S, "the node's report")
+        on_head, on_node = warnings(None, head), warnings(node.socket, Path(os.devnull))
+
+    assert len(on_head) == len(REASON_CODES) and set(on_head.values()) == {node.address}
+    assert any("2 requests" in what and "of another release" in what for what in on_head)
+    assert on_node.keys() < on_head.keys() and len(on_node) == len(on_head) - 2, "those for room"
 
 
 @pytest.mark.slow

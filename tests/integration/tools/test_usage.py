@@ -1,7 +1,8 @@
-"""The usage of a node's cache, as ``status`` reports it, beside what ``du`` finds."""
+"""The usage of a node's cache, as ``status``, ``ls``, ``doctor`` and refusals tell it."""
 
 import json
 import os
+import shutil
 import subprocess
 import tarfile
 from contextlib import ExitStack
@@ -14,7 +15,7 @@ from swarmcache import Client
 from swarmcache.values.locations import OUTPUTS_DIRECTORY
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
-from tests.support.lasting_jobs import Script
+from tests.support.lasting_jobs import BatchJob, Script, new_job_id
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.trees import put
 from tests.support.users import ANN, BEN, OWN_NAME
@@ -22,6 +23,7 @@ from tests.support.users import ANN, BEN, OWN_NAME
 pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
+TIGHT = pytest.mark.parametrize("node", ['max_usage = "22MiB"'], indirect=True, ids=["tight"])
 
 
 @pytest.fixture
@@ -32,9 +34,9 @@ def top():
 
 
 @pytest.fixture
-def node(top):
+def node(top, request):
     settings = f'[file_servers.nfs]\npaths = ["{top}/sources"]\n'
-    settings += '[cache]\nmin_free = 0\nmin_age = "0s"\n'
+    settings += '[cache]\nmin_free = 0\nmin_age = "0s"\n' + getattr(request, "param", "")
     with LocalDaemons(top) as daemons:
         daemons.start_tracker()
         yield daemons.start_daemon("a", settings)
@@ -114,3 +116,80 @@ def test_a_shared_file_counts_for_those_who_keep_it(node, top):
         assert by_user(BEN) == {}
     finally:
         anns.end(), bens.end()
+
+
+def wait_for_keeper(node, path, reason, kind, number):
+    wait_for(lambda: keepers(node, path), (reason, [(kind, str(number))]))
+
+
+def keepers(node, path, uid=None):
+    (line,) = node.listed("--directories", path, uid=uid)
+    return line["reason"], [(each["kind"], each["id"]) for each in line["kept_by"]]
+
+
+def test_ls_names_the_job_or_process_that_keeps_a_copy(node, top):
+    file, large = put(top / "sources/file", MIB), put(top / "sources/data/large", 2 * MIB)
+    with Client(node.socket) as client:
+        client.connections.claims = False
+        file_copy, directory_copy = client.get(file), client.get(large.parent)
+    node.wait_until_idle()
+    assert keepers(node, large) == keepers(node, large.parent) == ("idle", [])
+
+    pipe = {"stdin": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+    with open(file_copy) as opened:
+        reader = subprocess.Popen(["cat"], pass_fds=[opened.fileno()], cwd=directory_copy, **pipe)
+    with reader:
+        for path in (file, large, large.parent):
+            wait_for_keeper(node, path, "in_use", "process", reader.pid)
+
+    job = BatchJob(node.socket, lambda _: None, None, {"SLURM_JOB_ID": (job_id := new_job_id())})
+    try:
+        job.get([file, large.parent])
+        for path in (file, large, large.parent):
+            wait_for_keeper(node, path, "claimed", "job", job_id)
+        assert f" job {job_id} ".encode() in node.run("ls", file).stdout
+    finally:
+        job.end()
+
+
+def doctor(node):
+    report = json.loads(node.run("doctor", "--json").stdout)
+    return [" | ".join(each.values()) for each in report["wrong"] + report["notes"]]
+
+
+@needs_root
+@TIGHT
+def test_a_refusal_and_doctor_tell_whose_jobs_have_the_room(node, top):
+    shared, more = put(top / "sources/shared", 10 * MIB), put(top / "sources/more", 6 * MIB)
+    node.get(shared, uid=BEN)
+    node.run("pin", *node.get(put(top / "sources/pinned", MIB)))
+    anns, bens = (Script(node.socket, lambda _: None, uid) for uid in (ANN, BEN))
+
+    def advice():
+        return next(each for each in doctor(node) if "for lack of room" in each)
+
+    try:
+        anns.get([shared])
+        _, (own,) = anns.get([more])
+        assert "cached 10.0 MiB are claimed by running jobs, 1.0 MiB are pinned" in own
+        assert "iter_files" in own and "max_usage_per_user" not in advice()
+
+        _, (others,) = bens.get([more])
+        assert "cached 10.0 MiB are claimed by running jobs" in others
+        assert "iter_files" not in others
+        assert f"{ANN} keeps 10.0 MiB" in advice() and "max_usage_per_user" in advice()
+        assert keepers(node, shared, uid=BEN) == ("claimed", [("another user", "")])
+    finally:
+        anns.end(), bens.end()
+
+
+def test_doctor_names_a_pin_whose_original_is_gone(node, top):
+    names = ("gone", "present", "unpinned", "directory/file")
+    gone, present, unpinned, file = (put(top / "sources" / name, 10) for name in names)
+    node.get(gone, present, unpinned, file.parent)
+    assert node.run("pin", gone, present, file.parent).returncode == 0
+    gone.unlink(), unpinned.unlink(), shutil.rmtree(file.parent)
+
+    wait_for(lambda: node.status()["node"]["usage"]["pinned"] > 0, True)
+    (warning,) = [each for each in doctor(node) if "originals are gone" in each]
+    assert warning.endswith(f"| {file.parent}, {gone}")

@@ -5,43 +5,70 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import Counter, deque
+import time
+from collections import Counter
+from collections.abc import Mapping, Set
+from typing import NamedTuple
 
-from swarmcache.disk import Holdings
 from swarmcache.engine.daemon.context import Context
+from swarmcache.engine.daemon.upkeep.usage import UsageMeter
+from swarmcache.engine.logic.node.recent_fallbacks import RECENT_S
 from swarmcache.engine.wire.status import Shortage
 from swarmcache.errors import LocalError, ReasonCode
 from swarmcache.system.clock import now_s
 from swarmcache.values.units import rounded_size
+from swarmcache.values.usage import (
+    OF_JOBS,
+    UsageByUser,
+    Use,
+    by_reason,
+    by_user,
+    kept,
+    kept_bytes,
+    kept_text,
+)
 
 log = logging.getLogger(__name__)
 
 REASONS = (ReasonCode.NO_SPACE, ReasonCode.USER_LIMIT)
-RECENT_S = 3600.0
 LOG_INTERVAL_S = 600.0
-# The fallback counters are read this often, and the cache is measured at most this often.
 POLL_S = 2.0
 USERS_NAMED_MAX = 3
+_REMEDIES = {
+    Use.PINNED: "remove pins with swarmcache unpin --all-users PATH",
+    Use.YOUNG: "lower cache.min_age or cache.min_age_above_share",
+    Use.OUTPUTS: "ask the users to remove the outputs of cf -d that they have copied back",
+}
+
+
+class Room(NamedTuple):
+    """The state of a cache that is short of room.
+
+    ``min_free_binds``: on some disk the tighter limit is ``min_free``, not ``max_usage``.
+    ``refused``: the names of the users who have recently been refused.
+    """
+
+    usage: UsageByUser
+    min_free_binds: bool
+    refused: Set[str]
 
 
 class Shortages:
     """Follows the node's fallback counters. Use it in the event loop."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, usage: UsageMeter) -> None:
         self._context = context
-        self._counted: Counter[str] = Counter()
-        self._recent: deque[tuple[float, Counter[str]]] = deque()  # increases, with their times
-        self._holdings: tuple[float, Holdings] | None = None
+        self._usage = usage
 
     async def watch(self) -> None:
         """Log a warning after new fallbacks, at most every ``LOG_INTERVAL_S``."""
         logged_count, logged_s = 0, -math.inf
         while True:
             await asyncio.sleep(POLL_S)
-            self._poll()
-            if self._counted.total() == logged_count or now_s() < logged_s + LOG_INTERVAL_S:
+            count = sum(self._context.state.session.fallbacks[reason] for reason in REASONS)
+            if count == logged_count or now_s() < logged_s + LOG_INTERVAL_S:
                 continue
-            logged_count, logged_s = self._counted.total(), now_s()
+            logged_count, logged_s = count, now_s()
             try:
                 shortage = await self.current()
             except LocalError as error:
@@ -52,61 +79,53 @@ class Shortages:
 
     async def current(self) -> Shortage | None:
         """The fallbacks of the last ``RECENT_S``, if there were any. Raises LocalError."""
-        self._poll()
-        if not self._recent:
+        context, cache = self._context, self._context.cache
+        recent = context.state.session.recent_fallbacks.counts(now_s())
+        counts = {reason: recent[reason] for reason in REASONS if reason in recent}
+        if not counts:
             return None
-        counts = sum((increase for _, increase in self._recent), Counter[str]())
-        if self._holdings is None or now_s() > self._holdings[0] + POLL_S:
-            context = self._context
-            holdings = await context.on_all_disks(
-                context.cache.holdings, pool=context.threads.query
-            )
-            self._holdings = (now_s(), holdings)
-        return explain(counts, self._holdings[1])
 
-    def _poll(self) -> None:
-        """Record the increase of the counters, and forget increases older than ``RECENT_S``."""
-        fallbacks = self._context.state.session.fallbacks.copy()
-        counted = Counter({reason: fallbacks.get(reason, 0) for reason in REASONS})
-        if increase := counted - self._counted:
-            if self._recent and self._recent[-1][0] > now_s() - POLL_S:
-                self._recent[-1][1].update(increase)
-            else:
-                self._recent.append((now_s(), increase))
-        self._counted = counted
-        while self._recent and self._recent[0][0] < now_s() - RECENT_S:
-            self._recent.popleft()
+        binds = await context.on_all_disks(cache.min_free_binds, pool=context.threads.query)
+        oldest_s = time.monotonic() - RECENT_S
+        refused = {user for user, at_s in list(cache.hooks.refused_s.items()) if at_s > oldest_s}
+        return explain(counts, Room(await self._usage.current(), binds, refused))
 
 
-def explain(counts: Counter[str], holdings: Holdings) -> Shortage:
+def explain(counts: Mapping[str, int], room: Room) -> Shortage:
     """Say what happened, what holds the space, and what helps."""
-    causes, remedies = [], []
-    if count := counts[ReasonCode.NO_SPACE]:
+    totals, causes, remedies = by_reason(room.usage), [], []
+    if count := counts.get(ReasonCode.NO_SPACE):
         causes.append(f"{count} for lack of room")
-        if holdings.min_free_binds:
+        if _one_user_keeps_others_out(room):
+            remedies.append("limit what one user's jobs keep with cache.max_usage_per_user")
+        remedies += [_REMEDIES[use] for use, _ in kept(totals)[:1] if use in _REMEDIES]
+        if room.min_free_binds:
             remedies.append("free space on the cache's disk or lower cache.min_free")
         else:
             remedies.append("raise cache.max_usage")
-        if holdings.claimed_bytes:
-            remedies.append("limit what a user's jobs keep with cache.max_usage_per_user")
-        if holdings.young_bytes:
-            remedies.append("lower cache.min_age or cache.min_age_above_share")
-    if count := counts[ReasonCode.USER_LIMIT]:
+    if count := counts.get(ReasonCode.USER_LIMIT):
         causes.append(f"{count} at the limit of a user")
         remedies.append("raise cache.max_usage_per_user")
-    if holdings.pinned_bytes:
-        remedies.append("remove pins with swarmcache unpin --all-users PATH")
-    users = holdings.charges.most_common(USERS_NAMED_MAX)
+
+    sizes = Counter({user: kept_bytes(usage) for user, usage in by_user(room.usage).items()})
+    users = (+sizes).most_common(USERS_NAMED_MAX)
     return {
         "fallbacks": dict(counts),
         "problem": (
             f"jobs got original paths in the last hour, {' and '.join(causes)};"
-            f" the cache takes {rounded_size(holdings.used_bytes)}, of which"
-            f" {rounded_size(holdings.pinned_bytes)} is pinned,"
-            f" {rounded_size(holdings.claimed_bytes)} is claimed by running jobs and"
-            f" {rounded_size(holdings.young_bytes)} was used within cache.min_age"
+            f" the cache takes {rounded_size(room.usage.total())}, of which"
+            f" {kept_text(totals) or 'all may be evicted now'}"
         ),
-        "users": ", ".join(f"{user} has {rounded_size(size_bytes)}" for user, size_bytes in users)
-        or "no user has copies",
+        "users": ", ".join(f"{user} keeps {rounded_size(size)}" for user, size in users)
+        or "no user keeps any",
         "remedy": ", or ".join(remedies),
     }
+
+
+def _one_user_keeps_others_out(room: Room) -> bool:
+    """Whether one user's jobs have most of what cannot be evicted, and another has been refused."""
+    all_bytes = kept_bytes(by_reason(room.usage))
+    return any(
+        2 * sum(usage.get(use, 0) for use in OF_JOBS) > all_bytes and room.refused - {user}
+        for user, usage in by_user(room.usage).items()
+    )

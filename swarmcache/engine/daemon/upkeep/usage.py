@@ -32,14 +32,9 @@ class UsageMeter:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._lock = asyncio.Lock()
-        self._recorded = UsageByUser()
-        self._loose = UsageByUser()
+        self.latest = UsageByUser()
         self._measured_s = -math.inf
         self._duration_s = 0.0
-
-    @property
-    def latest(self) -> UsageByUser:
-        return self._recorded + self._loose
 
     async def current(self) -> UsageByUser:
         """The usage, measured now unless the cache has millions of files. Raises LocalError."""
@@ -65,7 +60,7 @@ class UsageMeter:
             began_s = now_s()
             if began_s >= self._measured_s + pause_factor * self._duration_s:
                 disks, pool = context.cache.disks, context.threads.query
-                self._recorded = await context.on_all_disks(measure_usage, disks, pool=pool)
+                self.latest = await context.on_all_disks(measure_usage, disks, pool=pool)
                 self._measured_s = now_s()
                 self._duration_s = self._measured_s - began_s
 
@@ -75,15 +70,14 @@ class UsageMeter:
             await asyncio.sleep(pause_s)
             began_s = now_s()
             try:
-                self._loose = await self._walk()
+                await self._walk()
             except LocalError as error:
                 log.error("cannot measure the users' directories: %s", error)
             pause_s = max(PAUSE_MIN_S, WALK_PAUSE_FACTOR * (now_s() - began_s))
 
-    async def _walk(self) -> UsageByUser:
-        usage = UsageByUser()
-        steps = count_loose_files(self._context.cache.trees.disks(), usage)
+    async def _walk(self) -> None:
+        steps = count_loose_files(self._context.cache.trees.disks())
         while True:
             if await self._context.on_all_disks(next, steps, "done"):
-                return usage
+                return
             await asyncio.sleep(STEP_PAUSE_S)

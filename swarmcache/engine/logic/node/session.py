@@ -24,6 +24,7 @@ from swarmcache.engine.logic.node.events import (
     TrackerConnected,
     WarnHung,
 )
+from swarmcache.engine.logic.node.recent_fallbacks import RecentFallbacks
 from swarmcache.engine.wire.control import (
     LOADS_MAX,
     REPLICAS_MAX,
@@ -105,6 +106,7 @@ class Session:
         self._chunks_bytes = 0
         self.hit_bytes = 0
         self.fallbacks = dict.fromkeys(REASON_CODES, 0)
+        self.recent_fallbacks = RecentFallbacks()
         self._fallbacks_due = False  # the tracker has not been told of some fallbacks yet
         self.evictions = Evictions()
         # The last three counters as the current tracker knows them, and as the real tracker does.
@@ -229,6 +231,7 @@ class Session:
             heartbeat.disks_lost = self.disks_lost
             heartbeat.disk_full = self.disk_full
             heartbeat.usage = self.usage
+            heartbeat.recent_fallbacks = self.recent_fallbacks.counts(now_s)
             if self._site_due:
                 heartbeat.site, self._site_due = self._site, False
             if self.hung:
@@ -284,6 +287,7 @@ class Session:
         """Count original paths that clients got, by reason code."""
         for code, count in counts.items():
             self.fallbacks[known_reason_code(code)] += count
+            self.recent_fallbacks.add(known_reason_code(code), count, now_s)
         if counts and not self._fallbacks_due:
             self._fallbacks_due = True
             self.schedule_heartbeat(now_s)

@@ -329,6 +329,7 @@ class TrackerState:
         node.disks_lost = message.disks_lost
         node.disk_full = message.disk_full
         node.usage = message.usage
+        node.recent_fallbacks = message.recent_fallbacks
         node.report_site(message.site)
         node.progress = message.progress
         node.key_tags = message.key_tags

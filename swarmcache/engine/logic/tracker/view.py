@@ -18,7 +18,7 @@ from swarmcache.engine.logic.tracker.writes import TrackerWrites
 from swarmcache.engine.wire import status as doc
 from swarmcache.engine.wire.control import NodeAddress, SiteCopy
 from swarmcache.engine.wire.status import DOWN, FETCHING, UNLISTED, SiteNode, SitePath
-from swarmcache.values.usage import Use
+from swarmcache.values.usage import NO_USAGE
 
 # The nodes that are named for all paths together, so that the status stays a small message.
 NAMED_MAX = 512
@@ -80,7 +80,8 @@ class TrackerView:
             "file_count": node.disk.file_count,
             "disks_lost": node.disks_lost,
             "disk_full": node.disk_full,
-            "usage": {use.value: node.usage.get(use, 0) for use in Use},
+            "usage": NO_USAGE | node.usage,
+            "recent_fallbacks": node.recent_fallbacks,
             "version": node.version,
             "replicas": self.replicas.count(node.address.node),
             "leases": len(node.leases),

@@ -24,9 +24,10 @@ from swarmcache.directories.store.eviction import DirectoryEviction
 from swarmcache.directories.store.extraction import has_additions, outdate_extractions
 from swarmcache.directories.store.protection import Look
 from swarmcache.directories.store.registry import Registry
-from swarmcache.directories.store.stays import Reason, Stays, Waiver, no_waiver
+from swarmcache.directories.store.stays import USES, Reason, Stays, Waiver, no_waiver
 from swarmcache.directories.views.view import tops_of_views
 from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
+from swarmcache.engine.store.eviction.refusals import Kept, refusal
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.engine.store.space import Measure
@@ -37,7 +38,7 @@ from swarmcache.system.files.process_scan import scan_mounts
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, DirectoryId, VersionId, as_version_ids
 from swarmcache.values.locations import BUCKETS_ROOT
-from swarmcache.values.units import rounded_size
+from swarmcache.values.usage import Use, by_reason
 
 log = logging.getLogger(__name__)
 
@@ -47,18 +48,6 @@ CHOICE_PER_USER_MIN = 32
 
 Page = list[tuple[float, VersionId, int]]  # time of last use, version id, bytes on the disk
 _UNLINKED_ROOT = b"//deleted"  # ends the root of a mount whose file has lost that name
-
-
-def why_not_enough(kept: Mapping[Reason, int], why_young: str) -> str:
-    """Explain a refusal by the result of ``Search.kept``."""
-    reasons = (
-        (kept[Reason.YOUNG], why_young),
-        (kept[Reason.PINNED], "are pinned"),
-        (kept[Reason.CLAIMED], "are claimed by running jobs"),
-        (kept[Reason.IN_USE] + kept[Reason.HELD] + kept[Reason.PART], "are in use"),
-    )
-    told = [f"{rounded_size(size)} {reason}" for size, reason in reasons if size > 0]
-    return f"of what is cached {', '.join(told)}" if told else "eviction cannot free enough"
 
 
 def note_use(index: CacheIndex, used_s: Mapping[VersionId, float]) -> None:
@@ -124,9 +113,14 @@ class Search:
         self._in_use: set[CopyId] = set()  # the copies that this search has found in use
 
     def for_space(
-        self, wanted: int, shares: Shares, why_young: str, skip: Collection[CopyId] = ()
+        self,
+        wanted: int,
+        shares: Shares,
+        why_young: str,
+        skip: Collection[CopyId] = (),
+        user: str = "",
     ) -> list[Candidate]:
-        """Victims that free ``wanted``. Raises NoSpace, which says what protects the rest."""
+        """Victims that free ``wanted``. Raises NoSpace, which tells ``user`` why not."""
         others = list(_by_use(self.directories(), self._partials()))
         _, _, old_bytes, old_count = self._index.kept(self.newest_s)
         old = self._measure.of(old_bytes, old_count) + sum(other.freed_bytes for other in others)
@@ -135,9 +129,9 @@ class Search:
         if self._marked_top() is not None or self._may_yield(wanted - old, shares):
             oldest_first = _by_use(self.replicas(with_users=bool(shares.above)), others)
             queues = [_Queue(oldest_first, wanted, CHOICE_MIN)]
-            for user in shares.above:
-                most = min(wanted, shares.excess_bytes(user))
-                copies = self._of_user(user, lambda users: shares.above.keys() >= set(users))
+            for above in shares.above:
+                most = min(wanted, shares.excess_bytes(above))
+                copies = self._of_user(above, lambda users: shares.above.keys() >= set(users))
                 queues.append(_Queue(copies, most, CHOICE_PER_USER_MIN))
 
             def choose(candidates: list[Candidate]) -> list[Candidate]:
@@ -145,9 +139,8 @@ class Search:
 
             victims = self._unused(queues, choose, skip)
         if not victims:
-            why = why_not_enough(self.kept(), why_young)
             fair = "; the users above their share have too little that is idle"
-            raise NoSpace(why + fair if shares.above else why)
+            raise refusal(self.kept(user), why_young, fair if shares.above else "")
         return victims
 
     def for_limit(self, wanted: int, user: str, skip: Collection[CopyId] = ()) -> list[Candidate]:
@@ -171,29 +164,39 @@ class Search:
             raise NoSpace("too many of these copies are pinned, claimed, in use or just used")
         return victims
 
-    def kept(self) -> Counter[Reason]:
-        """Add up the protected bytes by reason. Each byte counts once.
+    def kept(self, user: str) -> Kept:
+        """The node's usage as far as a refusal needs it, at a cost that no claim adds to.
 
-        A large file counts under the highest among its own reason and those of its directories.
+        Each byte counts once: a large file under the highest among its own reason and those of its
+        directories.
         """
         young_bytes, pinned_bytes, old_bytes, old_count = self._index.kept(self.newest_s)
         claimed_bytes = self._index.totals()[1] - young_bytes - pinned_bytes - old_bytes
-        sizes = Counter({Reason.YOUNG: young_bytes, Reason.PINNED: pinned_bytes})
-        sizes[Reason.CLAIMED] = claimed_bytes
+        sizes = Counter({Use.YOUNG: young_bytes, Use.PINNED: pinned_bytes})
+        sizes[Use.CLAIMED] = claimed_bytes
+        asker = self._store.hooks.asker(user) if user else None
+        own_keys = self._disk.claims.keys_of(asker.job) if asker else set()
+        own_claimed_bytes = self._disk.claims.marks.marked_bytes(user, own_keys)
 
         summaries = self._directories.summaries()
         ids = [cached.directory_id for cached in summaries]
         stays = Stays(self._disk, self.newest_s).why(ids, self._in_use)
         reasons: dict[CopyId, Reason] = {}
         for cached in summaries:
-            reason = stays[cached.directory_id].reason
-            sizes[reason] += cached.own_bytes
+            stay = stays[cached.directory_id]
+            reason = stay.reason
+            if reason:
+                sizes[USES[reason]] += cached.own_bytes - cached.added_bytes
+                sizes[Use.ADDED] += cached.added_bytes
+            if reason is Reason.CLAIMED and asker and asker.job in stay.claimed_by:
+                own_claimed_bytes += cached.stored_bytes - cached.added_bytes
             for version_id in self._directories.replicas_of(cached.directory_id):
                 reasons[version_id] = max(reason, reasons.get(version_id, reason))
 
-        # Other replicas are in use if they were found open, or if only a hold protects them.
-        in_use = self._in_use.union(self.old_held(old_count))
-        reasons = dict.fromkeys(in_use, Reason.IN_USE) | reasons
+        # The other old replicas stay if they were found open, or for a hold.
+        for key in self._in_use.union(self.old_held(old_count)):
+            is_held = key in self._store.hooks.holders
+            reasons.setdefault(key, Reason.HELD if is_held else Reason.IN_USE)
 
         # Count each replica that is neither pinned nor marked under its reason, and not as young.
         with_reason = (key for key, reason in reasons.items() if reason)
@@ -201,10 +204,19 @@ class Search:
             counted = self._index.wanted(batch, math.inf)
             for version_id, replica in self._index.find_all(batch).items():
                 if version_id not in counted:
-                    sizes[reasons[version_id]] += replica.stored_bytes
+                    sizes[USES[reasons[version_id]]] += replica.stored_bytes
                     if replica.last_used_s > self.newest_s:
-                        sizes[Reason.YOUNG] -= replica.stored_bytes
-        return +sizes
+                        sizes[Use.YOUNG] -= replica.stored_bytes
+        return Kept(sizes + self._beside_copies(), own_claimed_bytes)
+
+    def _beside_copies(self) -> Counter[Use]:
+        """The trees of jobs and, if the disk itself is too full, the loose files."""
+        trees = self._store.views.usage() if self._store.views else []
+        sizes = Counter({Use.JOB_TREES: sum(size_bytes for _, _, size_bytes in trees)})
+        if self._measure is Measure.DISK_BYTES:
+            loose = by_reason(self._disk.loose)
+            sizes.update({use: loose[use] for use in (Use.ADDED, Use.OUTPUTS)})
+        return sizes
 
     def old_held(self, old_count: int) -> dict[VersionId, int]:
         """The replicas that only a hold protects, with their bytes on the disk.

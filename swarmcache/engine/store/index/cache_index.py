@@ -277,7 +277,7 @@ class CacheIndex:
         )
         after = 0
         while rows := self.database.slow_rows(query, after):
-            yield [Occupant(*row[1:-1], users=row[-1].split("/")) for row in rows]  # type: ignore[misc]
+            yield [Occupant(*row[1:]) for row in rows]
             after = rows[-1][0]
 
     def entries_of(self, version_ids: Sequence[VersionId]) -> dict[CopyId, Entry]:

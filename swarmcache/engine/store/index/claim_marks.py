@@ -10,7 +10,7 @@ Marks only save work: a missing one never lets a claimed copy go.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Set
 
 from swarmcache.engine.store.index.database import Database
 from swarmcache.values.ids import VersionId
@@ -39,6 +39,23 @@ class ClaimMarks:
         """The sources of all marked replicas."""
         rows = self._database.slow_rows("SELECT path FROM replica WHERE last_used_s < 0")
         return [path for (path,) in rows]
+
+    def marked_bytes(self, user: str, paths: Set[bytes]) -> int:
+        """The size of the marked replicas of these sources, to which a user has links.
+
+        Beyond a page of them, all marked replicas of that user count, whose sum needs only the
+        user's other rows. So the cost does not grow with the claims.
+        """
+        if len(paths) > _PAGE_ROWS:
+            query = (
+                "SELECT stored_bytes - (SELECT total(stored_bytes) FROM charge"
+                " WHERE name = ?1 AND last_used_s >= 0) FROM usage WHERE name = ?1"
+            )
+            rows = self._database.slow_rows(query, user)
+        else:
+            query = "SELECT stored_bytes FROM replica WHERE path = ? AND last_used_s < 0"
+            rows = [row for path in list(paths) for row in self._database.rows(query, path)]
+        return sum(int(size_bytes) for (size_bytes,) in rows)
 
     def pages(self, newest_s: float, top: bytes) -> Iterator[list[tuple[float, VersionId, int]]]:
         """``CacheIndex.eviction_pages`` for the marked replicas below a directory."""

@@ -79,7 +79,7 @@ class Entry:
 
 @dataclass(slots=True)
 class Occupant:
-    """A replica as far as it takes room. ``users``: the names of those who are charged for it."""
+    """A replica as far as it takes room."""
 
     version_id: VersionId
     stored_bytes: int
@@ -88,7 +88,11 @@ class Occupant:
     last_used_s: float
     is_marked: bool  # as claimed
     is_pinned: bool
-    users: list[str]
+    names: str  # of the users who are charged for it, joined by slashes
+
+    @property
+    def users(self) -> list[str]:
+        return self.names.split("/")
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,6 +64,7 @@ def client_of(node: LocalNode, uid: int) -> Iterator[Client]:
     os.seteuid(uid)
     try:
         with Client(node.socket) as client:
+            client.connections.claims = False  # as if each call came from a job that has ended
             yield client
     finally:
         os.seteuid(0)
@@ -110,7 +111,7 @@ def test_a_second_user_is_cached_when_the_first_has_filled_the_cache(cluster, so
         get(node, BEN, sources / "model")
 
     assert Path(os.fsdecode(bens)).read_bytes() == files[5].read_bytes()
-    assert not anns[0].is_symlink() and sum(copy.is_symlink() for copy in anns) == 2
+    assert anns[0].exists() and sum(map(os.path.lexists, anns)) == 2
     users = sorted(line["cached_by"] for line in node.listed())
     assert users == [[str(ANN)]] * 2 + [[str(BEN)]] * 3
     assert node.status()["node"]["shortage"]["fallbacks"] == {"no_space": 1}
@@ -130,7 +131,7 @@ def test_doctor_names_the_user_who_is_at_the_limit(cluster, sources) -> None:
     assert refused == str(files[2]) and "cache.max_usage_per_user" in refused.reason
     report = json.loads(node.run("doctor", "--json").stdout)
     [finding] = [each for each in report["wrong"] if "original paths" in each["what"]]
-    assert f"{uid} has 8.0 MiB" in finding["what"]
+    assert f"{uid} keeps 8.0 MiB" in finding["what"]
     assert finding["do"] == "raise cache.max_usage_per_user"
 
 

@@ -231,6 +231,7 @@ def test_a_later_archive_does_not_evict_an_earlier_extraction(node, tmp_path):
 
 def test_the_copies_can_be_evicted_once_the_call_has_returned(node, client, tmp_path):
     sources = make_files(tmp_path, 6)
+    client.connections.claims = False
     client.get_many(sources[:3], strict=True)
     node.wait_until_idle()
 

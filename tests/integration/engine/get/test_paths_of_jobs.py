@@ -97,8 +97,8 @@ def test_a_copy_stays_until_its_job_ends(node, data, name, variables):
         assert not fill(node)
 
         assert content(path) == content(data / name)
-        assert all(each["claimed"] for each in node.listed(data))
-    assert not any(each.get("claimed") for each in node.listed())
+        assert all(each["reason"] == "claimed" for each in node.listed(data))
+    assert not any(each["reason"] == "claimed" for each in node.listed())
     assert fill(node)
 
     assert not os.path.lexists(path)

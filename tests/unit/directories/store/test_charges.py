@@ -130,7 +130,7 @@ def test_a_parent_is_not_evicted_for_the_room_that_its_held_part_keeps(open_cach
     cache.disks.hold(cache.trees.disks()[0].all()[0].record.directory_id)
     (parent := Tree("/d", files_of(8, "sub/") | files_of(2))).get(cache)
 
-    with pytest.raises(NoSpace, match=r"2\.0 MiB are in use"):
+    with pytest.raises(NoSpace, match=r"2\.0 MiB are held"):
         store(cache, b"/other", bytes(6 * UNIT))
     assert parent.is_hit(cache)
 

@@ -206,7 +206,7 @@ def test_the_figures_of_a_refusal_add_up(open_cache):
 
     Tree("/tree", {"large": bytes(3 * MIB), "sub/large": b"1" * 2 * MIB}).get(cache)
     Tree("/tree/sub", {"large": b"1" * 2 * MIB}).get(cache)
-    for why in (r"were used within cache.min_age \(3600 s\)", "are in use"):
+    for why in (r"were used within cache.min_age \(3600 s\)", "are held by programs"):
         with pytest.raises(NoSpace, match=rf"of what is cached 5\.\d MiB {why}: remove copies"):
             store(cache, b"/other", bytes(4 * MIB))
         for cached in cache.disks.all[0].registry.all():
@@ -267,7 +267,7 @@ def test_directory_is_evicted_whole_and_not_while_in_use(open_cache, use):
         )
     with job:
         job.stdout.readline()
-        with pytest.raises(NoSpace, match="in use"):
+        with pytest.raises(NoSpace, match="held" if use == "hold" else "in use"):
             store(cache, b"/other", bytes(5 * MIB))
         assert content(copy) == files
     cache.disks.release(directory_id if use == "hold" else b"")
@@ -311,7 +311,7 @@ def test_small_file_is_a_hit_from_its_directory_and_holds_it(open_cache):
     assert cache.lookup(version, User(ME.uid + 1, "other")) is None
     cache.disks.hold(version.version_id)
     assert cache.lookup(version, ME) == str(copy / "a")
-    with pytest.raises(NoSpace, match="in use"):
+    with pytest.raises(NoSpace, match="held"):
         store(cache, b"/other", bytes(5 * MIB // 2))
     cache.disks.release(version.version_id)
     store(cache, b"/other", bytes(5 * MIB // 2))

@@ -3,7 +3,7 @@
 import pytest
 from rich.cells import cell_len
 
-from swarmcache.engine.wire.local import CachedFile
+from swarmcache.engine.wire.local import CachedFile, Keeper
 from swarmcache.tools.cache.local import FileTable
 
 PATH = "/nfs/projects/speech/" + "模型/long-directory/" * 6 + "model.safetensors"
@@ -29,13 +29,20 @@ def test_rows_fit_a_terminal_and_keep_the_name_of_the_file(fields):
 def test_a_pin_shows_without_its_column():
     heading, row = lines(80)
 
-    assert heading.split() == ["size", "age", "used", "state", "path"]
-    assert row.split()[:5] == ["1023.0", "GiB", "119s", "1s", "pinned"]
+    assert heading.split() == ["size", "used", "state", "path"]
+    assert row.split()[:4] == ["1023.0", "GiB", "1s", "pinned"]
 
 
 @pytest.mark.parametrize("width", [None, 250])
 def test_a_pipe_and_a_wide_terminal_get_everything(width):
-    assert lines(width)[1].split()[4:] == ["2", "idle", "ann", "ann", PATH]
+    assert lines(width)[1].split()[4:] == ["2", "idle", "ann", "ann", "-", PATH]
+
+
+def test_a_narrow_terminal_names_the_job_instead_of_the_state():
+    claimed = {"pinned_by": [], "reason": "claimed", "kept_by": [Keeper("job", "4711", "ann")]}
+
+    assert lines(80, **claimed)[1].split()[3:5] == ["job", "4711"]
+    assert lines(None, **claimed)[1].split()[5:10] == ["claimed", "-", "ann", "job", "4711"]
 
 
 def test_control_characters_in_user_names_are_escaped():

@@ -155,7 +155,8 @@ class Asking:
         self.made = 0
         self.context = a_context(self.wanted.put_nowait, cache=SimpleNamespace(directories=list))
         self.pending = self.context.pending
-        maintenance = SimpleNamespace(shortages=SimpleNamespace(current=lambda: asyncio.sleep(0)))
+        nothing = SimpleNamespace(current=lambda: asyncio.sleep(0), latest={})
+        maintenance = SimpleNamespace(shortages=nothing, usage=nothing)
         self.handler = status.StatusHandler(self.context, None, maintenance, None, None)
         self.handler.node_status = self._node_status
         dispatcher = Dispatcher(self.context.spawn)
@@ -251,6 +252,7 @@ async def test_only_admins_see_the_paths_of_other_users_downloads(
         "downloads": asking.handler._downloads(None),
         "directory_downloads": asking.handler._directory_downloads(None),
         "shortage": None,
+        "usage_by_user": {},
     }
     monkeypatch.setattr(status, "is_admin", lambda _: everything)
     request = DirectoryRequest(Goal(0.0), PackBudget(), 5.0)

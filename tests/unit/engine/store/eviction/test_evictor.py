@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.store.stays import Reason
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store import partial_store
 from swarmcache.engine.store.cache_dir import CacheDir
@@ -27,6 +26,7 @@ from swarmcache.errors import LocalError, NoSpace
 from swarmcache.system.files import disk_calls
 from swarmcache.values.locations import BUCKETS_ROOT
 from swarmcache.values.units import rounded_size
+from swarmcache.values.usage import Use
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -237,7 +237,7 @@ def test_pinned_held_open_or_served_files_stay_and_the_error_says_why(root: Path
     with Path(paths[2]).open("rb"), pytest.raises(NoSpace) as refused:
         begin(cache, 2)
     each_bytes = SIZE_BYTES + 4096
-    kept = f"{rounded_size(each_bytes)} are pinned, {rounded_size(3 * each_bytes)} are in use"
+    kept = f"{rounded_size(3 * each_bytes)} are in use, {rounded_size(each_bytes)} are pinned"
     assert kept in str(refused.value)
     assert here(cache, versions) == [True] * 5
 
@@ -541,6 +541,6 @@ def test_a_refusal_does_not_look_up_each_file_of_a_long_call(three, monkeypatch,
     rows, queries = cache.index._rows, []
     monkeypatch.setattr(cache.index, "_rows", lambda *query: queries.append(query) or rows(*query))
 
-    assert Search(cache.registry).kept() == {Reason.IN_USE: stored_bytes}
+    assert Search(cache.registry).kept("").sizes == {Use.IN_USE: stored_bytes}
     assert cache.estimates.spare_bytes() == 2 * stored_bytes
     assert len(queries) < 20
