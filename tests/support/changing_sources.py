@@ -52,7 +52,7 @@ class Sources:
     def settle(self, *paths: Path) -> None:
         """Finish a change: the current content of these paths is now their only valid state."""
         for path in paths:
-            there = (digest_at(path), not path.exists() or path.stat().st_mode & 0o004 > 0)
+            there = (digest_at(path), is_public(path))
             states = self._states[path]
             open_ones = [state for state in states if state.until_s == inf]
             now = [state for state in open_ones if (state.digest, state.public) == there]
@@ -129,3 +129,8 @@ def digest_of(data: bytes) -> str:
 
 def digest_at(path: Path) -> str | None:
     return digest_of(path.read_bytes()) if path.exists() else None
+
+
+def is_public(path: Path) -> bool:
+    """Whether all users may read a file, or see that it is missing."""
+    return not path.exists() or path.stat().st_mode & 0o004 > 0

@@ -49,7 +49,7 @@ from swarmcache.errors import SwarmcacheError
 from testbed.box import libc, open_pidfd
 from testbed.fork_server import Forked
 from tests.support.cache_checks import missing, strays
-from tests.support.changing_sources import Sources, digest_at, digest_of
+from tests.support.changing_sources import Sources, digest_at, digest_of, is_public
 from tests.support.descriptors import open_descriptors
 from tests.support.disk_helpers import REPOSITORY
 
@@ -399,7 +399,8 @@ class Chaos:
             result.write(data)
         os.chmod(result.name, 0o644)
         self._sources.being_written.add(target)
-        self._sources.begin(target, digest_of(data))
+        # A file that ``cp`` replaces keeps its mode.
+        self._sources.begin(target, digest_of(data), public=is_public(target))
 
         def check(job: Job, code: int) -> None:
             os.unlink(result.name)
