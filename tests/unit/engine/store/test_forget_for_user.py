@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from swarmcache.directories.store.stays import Reason, Stay
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.wire.control import KeptReplica
 from swarmcache.values.usage import Use
@@ -52,6 +53,38 @@ def test_only_the_users_own_reasons_keep_the_link_to_a_shared_file(open_cache, u
     assert after[1:] == (before[1:] if is_kept or keeper is ANN else (set(), set(), set()))
 
 
+def test_a_users_stay_has_all_own_reasons_and_those_of_the_file():
+    own, others = {Job(1, "a"), Job(1, "b")}, {Job(2, "c")}
+    of_file = {Reason.YOUNG, Reason.IN_USE}
+    stay = Stay(set(Reason) - {Reason.NONE}, {1, 2}, own | others, own | others)
+
+    assert stay.of(1) == (stay.reasons - {Reason.PART}, {1}, own, own)
+    assert stay.of(3) == (of_file, set(), set(), set())
+    assert Stay({Reason.HELD}).of(1).reasons == {Reason.HELD}
+
+
+def test_each_shared_file_of_a_page_is_judged_by_itself(open_cache):
+    cache, paths = open_cache(), [b"/nfs/%d" % number for number in range(6)]
+    links = {user: [store(cache, path, DATA, user) for path in paths] for user in (ME, ANN)}
+    with open(links[ME][1]) as first, open(links[ME][4]) as second:
+        reader = subprocess.Popen("cat", stdin=subprocess.PIPE, stdout=first, stderr=second)
+
+    with reader:
+        assert forget(cache, ME)[0] == 4
+
+    assert [number for number, link in enumerate(links[ME]) if link.exists()] == [1, 4]
+    assert all(link.exists() for link in links[ANN])
+
+
+def test_another_users_hold_without_a_link_keeps_only_the_file(open_cache):
+    cache = open_cache()
+    link = store(cache, PATH, DATA)
+    cache.disks.hold(KEY, [Job(ANN.uid, "7")])
+
+    assert forget(cache, ME) == (1, [])
+    assert (link.exists(), cache.status().file_count) == (False, 1)
+
+
 def test_a_hold_without_a_job_keeps_every_link(open_cache):
     cache = open_cache()
     link, _ = (store(cache, PATH, DATA, user) for user in (ME, ANN))
@@ -94,10 +127,10 @@ def test_a_large_file_of_another_users_directory_loses_the_users_link(open_cache
 @pytest.mark.parametrize(("pinner", "user"), [(ME, ME), (ANN, ME), (ANN, None)])
 def test_force_for_a_user_overrides_only_that_users_pin_on_a_directory(open_cache, pinner, user):
     cache = open_cache()
-    copy = Tree("/nfs/set", {"small": DATA}).get(cache)
-    (cached,) = cache.trees.disks()[0].all()
-    cached.record.pinned_by = [pinner.uid]
+    copies = [Tree(root, {"small": DATA}).get(cache) for root in ("/nfs/one", "/nfs/other")]
+    for cached in cache.trees.disks()[0].all():
+        cached.record.pinned_by = [pinner.uid]
 
     forget(cache, user, force=True)
 
-    assert copy.exists() == (pinner is ANN and user is ME)
+    assert [copy.exists() for copy in copies] == [pinner is ANN and user is ME] * 2
