@@ -206,7 +206,7 @@ def test_only_the_named_nodes_are_asked(cluster: Cluster, forget: Forget, run_on
     assert cluster.holders(file) == "ac"
 
 
-def test_long_paths_arrive_in_pages_that_fit(cluster: Cluster, run_on_a: Run) -> None:
+def test_megabytes_of_long_paths_arrive_from_another_node(cluster: Cluster, run_on_a: Run) -> None:
     top = cluster.sources / "long"
     files = [cluster.put("/".join(["long", *["d" * 250] * 14, str(n)])) for n in range(800)]
     cluster.nodes["b"].get(top)
