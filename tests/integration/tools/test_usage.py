@@ -86,7 +86,9 @@ def test_each_byte_counts_once_under_its_reason(node, top):
         run = [*COMMAND, "run", "--data", f"D={sources}/claimed", "--", "sh", "-c", script]
         variables = os.environ | {"SWARMCACHE_SOCKET": str(node.socket)}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        stack.enter_context(subprocess.Popen(run, env=variables, **pipes)).stdout.readline()
+        stack.enter_context(
+            subprocess.Popen(run, env=variables, cwd=top, **pipes)
+        ).stdout.readline()
 
         expected = {"pinned": 2, "held": 3, "in_use": 4, "claimed": 5, "idle": 7}
         expected |= {"added": 8, "outputs": 9, "job_trees": 10}
