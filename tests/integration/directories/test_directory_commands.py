@@ -220,7 +220,8 @@ def test_a_system_daemon_replaces_outdated_siblings_beside_a_link_of_its_own(clu
     copy = get(cluster.a, model, USER)
     put(model / "bin", LARGE + 1), put(model / "config", b"newer"), put(model / "weights", LARGE)
 
-    done = cluster.a.run("get", "--strict", model / "bin", uid=USER)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=copy):  # or they would be removed
+        done = cluster.a.run("get", "--strict", model / "bin", uid=USER)
 
     assert (done.returncode, done.stderr) == (0, b"")
     assert contents(copy) == contents(model)
