@@ -137,6 +137,8 @@ def links(difference, history):
     place, name = difference.place, difference.name
     if not _may_be_copy(difference, history):
         return False
+    if _has_lost_its_target(difference, history):
+        return True
     if os.path.basename(name) == ".swarmcache-env":
         return any(request.way.kind in ways.ENVIRONMENTS for request in history.requests)
 
@@ -167,20 +169,25 @@ def links(difference, history):
 
 
 def outdated_siblings(difference, history):
-    has_lost_original = (difference.seen, difference.plain) == ("dangling", "missing")
-    is_link = difference.aspect in ("link", "resolved") or has_lost_original
-    if not is_link or not _is_in_cache(difference.place, history):
+    """A job may miss only what lies beside its own copies."""
+    place, name = difference.place, difference.name
+    if difference.aspect != "content" or difference.seen not in ABSENT:
+        return False
+    if not _is_in_cache(place, history) or is_within(name, place.name):
         return False
 
+    # A file gets a new ctime when another of its names is replaced or removed.
+    names = [name, *history.twins(history.route(name, history.plain)[-1])]
+    changes = [change for each in names for change in history.changes_of(each)]
+    return any(not change.in_copy and _is_checked_after(change, history) for change in changes)
+
+
+def _has_lost_its_target(difference, history):
+    """Whether a link leads to its own original, since a request has removed its target."""
+    if (difference.seen, difference.plain) != ("dangling", "missing"):
+        return False
     changes = history.changes_of(difference.name)
-    if has_lost_original:  # The links to an outdated file lead to their own originals too.
-        changes += [change for link in changes for change in history.changes_of(link.led_to)]
-    else:
-        real = history.route(difference.name, history.plain)[-1]
-        if _is_checked_under_mount(real, history):
-            return True
-        # A file gets a new ctime when another of its names is replaced or removed.
-        changes += [change for twin in history.twins(real) for change in history.changes_of(twin)]
+    changes += [change for link in changes for change in history.changes_of(link.led_to)]
     return any(not change.in_copy and _is_checked_after(change, history) for change in changes)
 
 
@@ -289,7 +296,7 @@ ROWS = {
     "Uncached surroundings are missing": surroundings,
     "Neighbours are links": neighbours,
     "Some links differ": links,
-    "Outdated files become links": outdated_siblings,
+    "Outdated files vanish": outdated_siblings,
     "A copy misses later changes": later_changes,
     "Writes stay in the copy": writes_into_copies,
     "A later request resets an edit": reset_edits,
@@ -550,14 +557,6 @@ def _is_checked_after(change, history):
         for request in history.requests
         for name in names
     )
-
-
-def _is_checked_under_mount(name, history):
-    """Whether the job has requested a sibling of a file whose original a mount hides."""
-    later = [request for request in history.requests if request.step > history.started]
-    requested = [each for request in later if request.by_this_job for each in request.reach]
-    siblings = [each for each in requested if parent_of(each) == parent_of(name)]
-    return history.is_mounted(name) and not all(map(history.is_mounted, siblings))
 
 
 def _is_own(change, difference):

@@ -176,9 +176,7 @@ ALLOWED = {
     "edited file": (EDITED_FILE, "A copy misses later changes"),
     "renamed copy": (RENAMED_COPY, "Modes"),
     "shared mount": (SHARED_MOUNT, "Mounted files are read-only"),
-    "replaced twin": (REPLACED_TWIN, "Outdated files become links"),
-    "mounted sibling": (MOUNTED_SIBLING, "Neighbours are links"),
-    "removed link": (REMOVED_LINK, "Outdated files become links"),
+    "removed link": (REMOVED_LINK, "A copy misses later changes"),
     "reset mode": (RESET_MODE, "A later request resets an edit"),
     "replaced file": (REPLACED_FILE, "A copy misses later changes"),
     "link out of a subdirectory": (LINK_OUT_OF_SUBDIRECTORY, "A link can miss a write"),
@@ -199,6 +197,11 @@ def test_a_rare_job_differs_as_its_row_says(check, job, row):
     ids=["shortened", "renamed", "replaced"],
 )
 def test_the_second_name_of_a_large_file_acts_as_a_hard_link(check, job):
+    assert {used for used, _ in check(job).allowed} <= {"Modes"}
+
+
+@pytest.mark.parametrize("job", [REPLACED_TWIN, MOUNTED_SIBLING], ids=["twin", "mounted"])
+def test_an_outdated_sibling_of_a_running_job_stays_a_file(check, job):
     assert {used for used, _ in check(job).allowed} <= {"Modes"}
 
 

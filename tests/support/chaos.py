@@ -522,6 +522,7 @@ class Chaos:
 
     def _has_copy(self, node: str, source: Path) -> bool:
         with Client(bytes(self._socket(node))) as client:
+            client.connections.claims = False  # the files do not fit all at once
             answer = client.get(source)  # fails until other copies are old enough to evict
             return answer.cached and digest_at(Path(answer.path)) == digest_at(source)
 

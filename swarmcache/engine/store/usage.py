@@ -57,14 +57,17 @@ class _Tally:
         for summary in disk.remover.directories.summaries():
             if (cached := copies.get(summary.directory_id)) is None:
                 continue
-            reason, user = stays[summary.directory_id].reason, summary.user
+            stay = stays[summary.directory_id]
+            reason = stay.reason
+            users = _keeping_users(stay) or {summary.user}
             added_bytes = summary.added_bytes if reason else 0
+            self.usage[summary.user, Use.ADDED] += added_bytes
+
             is_unfinished = cached.busy and not cached.record.is_finished
-            self.usage[user, Use.ADDED] += added_bytes
             use = Use.UNFINISHED if is_unfinished else USES[reason]
-            self.usage[user, use] += summary.own_bytes - added_bytes
+            self._share(users, use, summary.own_bytes - added_bytes)
             for version_id in list(cached.kept):
-                self._through_directories[version_id].append((reason, user))
+                self._through_directories[version_id] += [(reason, user) for user in users]
 
         for trash_bin in registry.trash.bins():
             self.usage[trash_bin.record.user.name, Use.IDLE] += trash_bin.left.size_bytes
@@ -110,9 +113,12 @@ class _Tally:
     def _add_replica(self, row: Occupant, keepers: list[Keeper]) -> None:
         keepers += self._through_directories.get(row.version_id, ())
         top_reason, _ = max(keepers)
-        users = {user for reason, user in keepers if reason is top_reason and user} or {""}
+        users = {user for reason, user in keepers if reason is top_reason and user}
+        self._share(users or {""}, USES[top_reason], row.stored_bytes)
+
+    def _share(self, users: Collection[str], use: Use, size_bytes: int) -> None:
         for user in users:
-            self.usage[user, USES[top_reason]] += row.stored_bytes // len(users)
+            self.usage[user, use] += size_bytes // len(users)
 
     def add_rest(self, disk: CacheDir) -> None:
         """Add the downloads, the trees of jobs, the loose files and the daemon's own."""
@@ -133,9 +139,9 @@ class _Tally:
 
 
 def _keeping_users(stay: Stay) -> set[str]:
-    """The users who cause the highest reason. None for the site list, whose pins have no user."""
+    """The users who cause the highest reason, if it has any. The site list is no user: ""."""
     uids = stay.pinned_by or {job.uid for job in stay.claimed_by or stay.held_by}
-    return {user_name(uid) for uid in uids if uid < OWNER_MIN}
+    return {user_name(uid) if uid < OWNER_MIN else "" for uid in uids}
 
 
 def _entries_bytes(directory_fd: int) -> int:

@@ -24,8 +24,8 @@ _SEE_OUTPUT = "the jobs' own output names each path and its cause"
 FALLBACKS = {
     ReasonCode.NO_SPACE: (
         "for lack of room",
-        "on the head, 'swarmcache status' names who has it, and 'swarmcache forget' frees it; if"
-        " one user's jobs keep others out, set cache.max_usage_per_user",
+        "on the head, 'swarmcache status' names who has it, and 'swarmcache forget' removes copies;"
+        " if one user's jobs keep others out, set cache.max_usage_per_user",
     ),
     ReasonCode.USER_LIMIT: ("at the limit of their user", "raise cache.max_usage_per_user"),
     ReasonCode.DISK_FAILED: ("since a cache disk failed or hung", "check the kernel log there"),

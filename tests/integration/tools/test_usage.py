@@ -179,7 +179,8 @@ def test_a_refusal_and_doctor_tell_whose_jobs_have_the_room(node, top):
         _, (others,) = bens.get([more])
         assert "cached 10.0 MiB are claimed by running jobs" in others
         assert "iter_files" not in others
-        assert f"{ANN} keeps 10.0 MiB" in advice() and "max_usage_per_user" in advice()
+        wait_for(lambda: f"{ANN} keeps 10.0 MiB" in advice(), True)
+        assert "max_usage_per_user" in advice()
         assert keepers(node, shared, uid=BEN) == ("claimed", [("another user", "")])
     finally:
         anns.end(), bens.end()
@@ -195,3 +196,15 @@ def test_doctor_names_a_pin_whose_original_is_gone(node, top):
     wait_for(lambda: node.status()["node"]["usage"]["pinned"] > 0, True)
     (warning,) = [each for each in doctor(node) if "originals are gone" in each]
     assert warning.endswith(f"| {file.parent}, {gone}")
+
+
+@needs_root
+def test_a_pinned_directory_counts_for_the_user_who_has_pinned_it(node, top):
+    put(top / "sources/data/small", MIB), put(top / "sources/data/large", 2 * MIB)
+    assert node.run("pin", *node.get(top / "sources/data", uid=ANN)).returncode == 0
+
+    def pinned():
+        users = node.status()["node"]["usage_by_user"]
+        return {user: in_mib(usage) for user, usage in users.items() if in_mib(usage)}
+
+    wait_for(pinned, {"root": {"pinned": 3}})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.store.loose_files import count_loose_files
@@ -15,7 +16,7 @@ from swarmcache.values.usage import UsageByUser
 
 log = logging.getLogger(__name__)
 
-# Between two measurements lie at least this time, and this multiple of the last one's duration.
+# Between two measurements lie at least this time, and this multiple of the last one's CPU time.
 PAUSE_MIN_S = 5.0
 PAUSE_FACTOR = 100
 # A request waits for a new measurement if that is quick. Requests too take only a part of the time.
@@ -31,15 +32,21 @@ class UsageMeter:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._lock = asyncio.Lock()
         self.latest = UsageByUser()
-        self._measured_s = -math.inf
-        self._duration_s = 0.0
+        self._measuring: asyncio.Task[None] | None = None
+        self._began_s = self._measured_s = -math.inf
+        self._cpu_s = 0.0
 
     async def current(self) -> UsageByUser:
-        """The usage, measured now unless the cache has millions of files. Raises LocalError."""
-        if self._duration_s <= QUICK_MAX_S:
-            await self._measure_after(REQUEST_PAUSE_FACTOR)
+        """The usage, measured now if that is quick, and otherwise as last measured.
+
+        Millions of files take long. So can /proc, if a process has mapped a file of a hung server.
+        """
+        if self._cpu_s <= QUICK_MAX_S:
+            self._measure_after(REQUEST_PAUSE_FACTOR)
+            left_s = self._began_s + QUICK_MAX_S - now_s()
+            if self._measuring is not None and left_s > 0:
+                await asyncio.wait([self._measuring], timeout=left_s)
         return self.latest
 
     def invalidate(self) -> None:
@@ -49,20 +56,30 @@ class UsageMeter:
     async def watch_records(self) -> None:
         while True:
             await asyncio.sleep(PAUSE_MIN_S)
-            try:
-                await self._measure_after(PAUSE_FACTOR)
-            except LocalError as error:
-                log.error("cannot measure the cache: %s", error)
+            self._measure_after(PAUSE_FACTOR)
 
-    async def _measure_after(self, pause_factor: float) -> None:
+    def _measure_after(self, pause_factor: float) -> None:
+        """Begin a measurement, unless one runs or has ended too recently."""
+        is_due = now_s() >= self._measured_s + pause_factor * self._cpu_s
+        if is_due and self._measuring is None:
+            self._began_s = now_s()
+            self._measuring = self._context.spawn(self._measure())
+
+    async def _measure(self) -> None:
         context = self._context
-        async with self._lock:
-            began_s = now_s()
-            if began_s >= self._measured_s + pause_factor * self._duration_s:
-                disks, pool = context.cache.disks, context.threads.query
-                self.latest = await context.on_all_disks(measure_usage, disks, pool=pool)
-                self._measured_s = now_s()
-                self._duration_s = self._measured_s - began_s
+        try:
+            self.latest = await context.on_all_disks(self._measure_now, pool=context.threads.query)
+        except LocalError as error:
+            log.error("cannot measure the cache: %s", error)
+        finally:
+            self._measuring, self._measured_s = None, now_s()
+
+    def _measure_now(self) -> UsageByUser:
+        """Runs in a thread. Raises LocalError."""
+        began_s = time.thread_time()
+        usage = measure_usage(self._context.cache.disks)
+        self._cpu_s = time.thread_time() - began_s
+        return usage
 
     async def watch_loose_files(self) -> None:
         pause_s = PAUSE_MIN_S

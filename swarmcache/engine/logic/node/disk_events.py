@@ -87,7 +87,8 @@ class DiskEvents:
             case ev.DiskMeasured():
                 self._session.disk, self._session.disks_lost = event.disk, event.lost
                 self._session.disk_full = event.full
-                self._session.usage = {Use(key): size for key, size in event.usage.items() if size}
+                sizes = (event.usage or {}).items()
+                self._session.usage = {Use(key): size for key, size in sizes if size}
                 self._session.evictions = event.evictions or self._session.evictions
 
     def _handle_space(

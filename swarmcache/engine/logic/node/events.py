@@ -535,7 +535,7 @@ class DiskMeasured(Struct):
     lost: int = 0  # the number of cache directories that are out of use
     evictions: Evictions | None = None  # since the daemon started
     full: bool = False  # not even eviction would make room
-    usage: dict[str, int] = {}  # bytes by ``Use``
+    usage: dict[str, int] | None = None  # bytes by ``Use``
 
 
 class MountsProbed(Struct):

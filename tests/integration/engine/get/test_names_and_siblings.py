@@ -562,3 +562,17 @@ def test_a_sibling_that_cannot_be_renewed_stays_and_the_caller_gets_originals(
     assert copy.read_text() == "old"
 
     assert get_list(client, files).with_name(copy.name).read_text() == "newer"
+
+
+@pytest.mark.parametrize("names", [("x.bam", "x.bam.bai"), ("x.bai", "x.bam")], ids=" after ".join)
+def test_a_namesake_that_cannot_be_renewed_is_removed_even_under_a_job(client, tmp_path, names):
+    other, asked = (write(tmp_path / name, "old") for name in names)
+    copy, _ = client.get_many([other, asked])
+    for path in (other, asked):
+        write(path, "newer")
+    refused = [Answer(bytes(other), bytes(other), reason="no room")]
+
+    with mock.patch.object(siblings.Siblings, "_get", lambda _, paths, __: refused[: len(paths)]):
+        assert Path(client.get(asked, strict=True)).read_text() == "newer"
+
+    assert not os.path.lexists(copy)

@@ -134,3 +134,17 @@ def test_force_for_a_user_overrides_only_that_users_pin_on_a_directory(open_cach
     forget(cache, user, force=True)
 
     assert [copy.exists() for copy in copies] == [pinner is ANN and user is ME] * 2
+
+
+@pytest.mark.parametrize("unused_s", [0.0, 3600.0])
+def test_a_users_pins_on_the_copies_of_others_go_only_if_those_are_unused(open_cache, unused_s):
+    cache = open_cache()
+    store(cache, PATH, DATA), Tree("/nfs/set", {"small": DATA}).get(cache)
+    (cached,) = cache.trees.disks()[0].all()
+    cached.record.pinned_by = [ANN.uid]
+    cache.pin(KEY, ANN.uid)
+
+    forget(cache, ANN, force=True, unused_s=unused_s)
+
+    pins = [ANN.uid] if unused_s else []
+    assert cached.record.pinned_by == list(cache.why([KEY])[KEY].pinned_by) == pins
