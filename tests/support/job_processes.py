@@ -81,6 +81,7 @@ def _serve(pipe, socket, uid):
         os.setuid(uid)
     os.chdir("/")
     client = Client(socket)
+    client.connections.claims = False  # or nothing could be evicted while the test runs
     client.pipe, client.kept = pipe, []
     while True:
         function, arguments = pipe.recv()

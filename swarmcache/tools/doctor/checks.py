@@ -110,7 +110,8 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     try:
         with closing(client.connections.connect()) as connection:
             listener_uid, listens_at = connection.daemon_uid, Path(os.fsdecode(connection.path))
-        status, daemon_uid = cast(Document, client.status()), listener_uid
+        status = cast(Document, client.connections.status(measure=True))
+        daemon_uid = listener_uid
     except (DaemonUnavailable, BadMessage, DaemonRefused) as error:
         report.add(check_job(config))
         if listener_uid is None:

@@ -129,7 +129,7 @@ class View:
         with Client(self.socket, self.config_file) as client:
             ask: Ask | None = through_daemon(client)
             try:
-                answer = client.status()
+                answer = client.connections.status(measure=True)
             except DaemonUnavailable as error:
                 answer, ask = self._without_daemon(error)
             if not self.statistics:

@@ -49,9 +49,11 @@ class StatusHandler:
         self._tracker = tracker
         self._chunk_server = chunk_server
         self._waiting: list[LocalConnection] = []
+        self._must_measure = False  # for one of those
         self._shortage: doc.Shortage | None = None  # as of the last request
 
-    def handle(self, connection: LocalConnection, _request: StatusOf, _fds: list[int]) -> None:
+    def handle(self, connection: LocalConnection, request: StatusOf, _fds: list[int]) -> None:
+        self._must_measure |= request.measure
         self._waiting.append(connection)
         if len(self._waiting) == 1:
             self._context.spawn(self._reply_to_all())
@@ -66,7 +68,8 @@ class StatusHandler:
                 context.cache.directories, pool=context.threads.query
             )
             members = member_fields(context.gossip.known(), now_s()) if context.gossip else None
-            await self._maintenance.usage.current()
+            if self._must_measure:
+                await self._maintenance.usage.current()
             self._shortage = await self._maintenance.shortages.current()
             answer = NodeStatus(
                 dict(self.node_status()),
@@ -78,7 +81,7 @@ class StatusHandler:
             answer = Failed(str(error))
         finally:
             encoded: dict[str | None, bytes] = {}
-            connections, self._waiting = self._waiting, []
+            connections, self._waiting, self._must_measure = self._waiting, [], False
             for connection in connections:
                 owner = self._visible_owner(connection)
                 if owner not in encoded:

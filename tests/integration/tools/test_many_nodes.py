@@ -29,6 +29,7 @@ pytestmark = pytest.mark.slow
 
 GIB = 1 << 30
 NODES, HANGING, FULLEST = 100, 50, 99
+SILENCE_S = 12.0  # the nodes share one thread, which may get a twentieth of a core
 PATH = b"/nfs/\x1b[2J\xff"
 
 
@@ -72,6 +73,7 @@ async def simulate(config, ending):
             tracker = await stack.enter_async_context(call)
             tracker.send(control.Register(address, time.monotonic()))
             usage = {use: size for it in usage_of(number).values() for use, size in it.items()}
+            tracker.send(control.Heartbeat(time.monotonic(), usage=usage))
             beats.append((tracker, usage))
 
         while not ending.is_set():
@@ -95,7 +97,8 @@ def simulated_nodes(config):
 
 
 @pytest.fixture
-def on_head(tmp_path, capfd):
+def on_head(tmp_path, capfd, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")
     (secret := tmp_path / "secret").touch(0o600)
     secret.write_text(os.urandom(16).hex())
     settings, file = f'[cluster]\nsecret_file = "{secret}"\n', tmp_path / "head.toml"
@@ -116,13 +119,15 @@ def on_head(tmp_path, capfd):
             yield run_it
 
 
-def test_status_names_node_user_and_reason_and_the_hanging_node(on_head):
-    began_s = time.monotonic()
+def test_status_names_node_user_and_reason_and_the_hanging_node(on_head, monkeypatch):
+    monkeypatch.setattr(rpc, "USAGE_MAX_S", SILENCE_S)
+    monkeypatch.setattr(node_queries, "ASKING_MAX_S", 3600.0)
+    monkeypatch.setattr(rpc, "PAGE_MAX_S", 3600.0)  # the test times out if status waits for this
+
     code, out, err = on_head("status")
 
-    assert time.monotonic() - began_s < rpc.PAGE_MAX_S / 2
     assert (code, err) == (0, "")
-    assert f"Cannot ask node{HANGING} about users: it has not answered within 3 s" in out
+    assert f"Cannot ask node{HANGING} about users: it has not answered within 12 s" in out
     _, nodes, users, _ = (part.splitlines()[1:] for part in out.split("\n\n"))
     assert [row.split()[0] for row in nodes] == [f"node{FULLEST - rank}" for rank in range(5)]
     assert re.search(r"900.0 GiB outputs +eve\\x1b\[2J: 900.0 GiB outputs", nodes[0])
@@ -143,8 +148,8 @@ def test_status_asks_the_fullest_nodes_first_and_counts_the_rest(on_head, monkey
 
 
 def test_replicas_and_forget_reach_all_other_nodes(on_head, monkeypatch):
-    monkeypatch.setattr(rpc, "PAGE_MAX_S", 3.0)
-    complaint = f"swarmcache: cannot query node{HANGING}.cluster: it has sent nothing for 3 s\n"
+    monkeypatch.setattr(rpc, "PAGE_MAX_S", SILENCE_S)
+    complaint = f"swarmcache: cannot query node{HANGING}.cluster: it has sent nothing for 12 s\n"
 
     code, out, err = on_head("replicas")
     assert (code, err) == (1, complaint)

@@ -180,7 +180,7 @@ class Search:
 
         summaries = self._directories.summaries()
         ids = [cached.directory_id for cached in summaries]
-        stays = Stays(self._disk, self.newest_s).why(ids, self._in_use)
+        stays = Stays(self._disk, self.newest_s, self.waiver).why(ids, self._in_use)
         reasons: dict[CopyId, Reason] = {}
         for cached in summaries:
             stay = stays[cached.directory_id]
