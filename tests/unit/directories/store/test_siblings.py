@@ -2,12 +2,14 @@
 
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.wire.local import Outdated, Treatment
 from tests.support.directories.cached_trees import (
+    Link,
     Tree,
     open_cache,
     remove_outdated,
@@ -82,3 +84,35 @@ def test_what_is_no_outdated_copy_is_left_alone_and_not_fetched(open_cache, entr
         assert cache.trees.treat_outdated(Outdated([bytes(path)], [inode], treatment), ME) == []
 
     assert path.exists() == (entry != "missing")
+
+
+def test_all_directories_that_had_a_removed_file_know_it_even_after_a_crash(open_cache):
+    cache = open_cache()
+    Tree("/top", {"d/file": b"old"}).get(cache)
+    copy = Tree("/top/d", {"file": b"old"}).get(cache)
+    cache.disks.all[0].flush()
+
+    assert not remove_outdated(cache, copy / "file")
+
+    records = [cached.record for cached in open_cache(killed=True).trees.disks()[0].all()]
+    assert [bool(record.replaced) for record in records] == [True, True]
+
+
+def test_no_link_dangles_after_the_removal_of_its_target(open_cache):
+    cache = open_cache()
+    copy = Tree("/d", {"file": b"old", "latest": Link(b"file")}).get(cache)
+
+    assert not remove_outdated(cache, copy / "file")
+
+    assert os.readlink(copy / "latest") == "/d/latest"
+
+
+def test_a_scan_from_before_a_removal_does_not_answer_for_the_directory(open_cache):
+    cache = open_cache()
+    (disk,) = cache.trees.disks()
+    path = store(cache, b"/d/file", b"old")
+
+    with mock.patch.object(disk.owners, "mark") as mark:
+        remove_outdated(cache, path)
+
+    mark.assert_called_once_with(ME, b"/d/file")

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from swarmcache.directories.records.claims import Claims
-from swarmcache.directories.store.stays import Reason
+from swarmcache.directories.store.stays import Reason, Stay
 from swarmcache.engine.logic.claims import Asker, Job
 from swarmcache.engine.store.index.claim_marks import ClaimMarks
 from swarmcache.errors import NoSpace
 from swarmcache.values.locations import BUCKETS_ROOT
-from tests.support.directories.cached_trees import Tree, content, open_cache, store
+from tests.support.directories.cached_trees import Tree, content, open_cache, store, version_of
 from tests.support.disk_helpers import CHUNK_BYTES, ME, User, a_file, make_old, publish
 from tests.support.engine.store.eviction import SIZE_BYTES, begin, here, small_cache
 
@@ -198,3 +198,68 @@ def test_a_new_version_takes_the_room_of_the_old_one_of_its_user(full, user):
 
     assert here(cache, versions) == [True, user != ME, True]
     assert new.path in cache.registry.claims.keys_of(JOB)
+
+
+@pytest.mark.parametrize("reason", set(Reason) - {Reason.NONE})
+def test_force_overrides_only_pins_and_claims(reason):
+    assert not Stay({reason}).allows_removal()
+    assert Stay({reason}).allows_removal(force=True) == (reason in (Reason.PINNED, Reason.CLAIMED))
+
+
+def test_a_hold_needs_a_job_unless_it_is_on_a_directory(open_cache):
+    cache = open_cache()
+    Tree("/nfs/set", {"a": b"a"}).get(cache)
+    directory = cache.trees.disks()[0].all()[0].record.directory_id
+    for path in (b"/nfs/held", b"/nfs/part"):
+        store(cache, path, b"x")
+    held, part = (version_of(path, b"x").version_id for path in (b"/nfs/held", b"/nfs/part"))
+
+    cache.disks.hold(directory), cache.disks.hold(held, [JOB]), cache.disks.hold(part)
+
+    stays = cache.why([directory, held, part])
+    assert [stay.reason for stay in stays.values()] == [Reason.HELD, Reason.HELD, Reason.PART]
+
+
+def test_a_use_that_the_index_does_not_have_yet_makes_a_file_young(open_cache):
+    cache = open_cache(min_age_s=3600)
+    store(cache, b"/nfs/file", b"x")
+    (disk,), key = cache.disks.all, version_of(b"/nfs/file", b"x").version_id
+    disk.flush()
+    with disk.index.database.transaction() as connection:
+        connection.execute("UPDATE replica SET last_used_s = 1")
+
+    disk.store.uses.note_used(key, time.time())
+
+    assert cache.why([key])[key].reasons == {Reason.YOUNG}
+
+
+@pytest.mark.parametrize(
+    ("ready", "claimed"),
+    [("abc", "b"), ("a", "a"), ("", "ba")],
+    ids=["all finished", "outermost finished", "none finished"],
+)
+def test_a_small_file_claims_one_finished_directory_or_else_all(open_cache, ready, claimed):
+    cache = open_cache()
+    Tree("/a", {"b/c/file": b"x", "b/c/other": b"y"}).get(cache)
+    Tree("/a/b", {"c/file": b"x", "c/other": b"y"}).get(cache)
+    Tree("/a/b/c", {"other": b"y"}, selection=b"without the file").get(cache)
+    (disk,) = cache.trees.disks()
+    copies = {cached.record.root[-1:].decode(): cached for cached in disk.all()}
+    for name, cached in copies.items():
+        cached.record.complete = name in ready
+
+    _, *keys = disk.claim_keys(ME, b"/a/b/c/file")
+
+    assert keys == [copies[name].record.claim_key for name in claimed]
+
+
+def test_all_jobs_of_a_file_claim_the_directory_that_replaces_it(open_cache):
+    cache = open_cache()
+    file = store(cache, b"/nfs/set/a", b"older")
+    for job in (JOB, OTHER_JOB):
+        cache.claim_files(job, set(), ME, [bytes(file)])
+
+    Tree("/nfs/set", {"a": b"a"}).get(cache)
+
+    key = cache.trees.disks()[0].all()[0].record.directory_id
+    assert cache.why([key])[key].claimed_by == {JOB, OTHER_JOB}

@@ -57,3 +57,16 @@ def test_beyond_the_limit_only_the_users_oldest_resting_jobs_lose_their_claims(m
     table.add(running, [b"/%d" % number for number in range(5)], ())
     assert table.trim(1)
     assert (table.jobs_on(b"/x"), len(table.keys[running])) == ([others, running], 7)
+
+
+def test_a_release_ends_the_claims_of_all_chosen_jobs_on_one_key():
+    table = ClaimTable()
+    for job in JOBS:
+        table.add(job, KEYS, ())
+    table.changed.clear()
+
+    assert table.release(b"/a", lambda job: job.uid == 1)
+
+    table.check()
+    assert (table.jobs_on(b"/a"), table.jobs_on(b"/c")) == (JOBS[2:], JOBS)
+    assert table.changed == {b"/a"}

@@ -26,9 +26,11 @@ def test_only_an_admin_sees_the_jobs_and_processes_of_other_users():
     assert keepers_of(Stay(), os.getpid(), READER) == [ANOTHER]
 
 
-@pytest.mark.parametrize(("owner", "shown"), [(ANN, []), (BEN, [ANOTHER]), (OWNER_MIN, [])])
-def test_a_pin_of_another_user_has_no_name(owner, shown):
-    assert keepers_of(Stay(pinned_by={owner}), None, READER) == shown
+@pytest.mark.parametrize(
+    ("owners", "shown"), [([ANN], []), ([ANN, BEN], [ANOTHER]), ([OWNER_MIN], [])]
+)
+def test_a_pin_of_another_user_has_no_name(owners, shown):
+    assert keepers_of(Stay(pinned_by=dict.fromkeys(owners).keys()), None, READER) == shown
 
 
 def test_an_ended_process_and_most_of_an_array_are_left_out():

@@ -237,3 +237,16 @@ def test_a_batch_does_not_bring_a_deleted_file_back(open_cache):
 
     assert cache.disks.all[0].store.tree.linked_inode(ME, b"/d/deleted") is None
     assert tree.is_hit(cache, exact=True)
+
+
+def test_only_the_user_who_has_got_a_file_beside_a_hidden_one_is_told_of_it(open_cache):
+    cache = open_cache()
+    quarantine(cache, store(cache, b"/d/file", OLD), corrupt)
+
+    for user in (OTHER, ME):
+        store(cache, b"/d/beside", b"new", user)
+
+    told = [
+        cache.trees.has_hidden_beside(it, b"/d/beside", only_given_up=True) for it in (OTHER, ME)
+    ]
+    assert told == [False, True]
