@@ -501,6 +501,17 @@ def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(
     assert (others[8].name, copies[10].read_text()) == ("s10.bai", "the new one")
 
 
+def test_a_fetched_file_renews_even_its_unclaimed_namesakes(client, tmp_path):
+    indexes = [write(tmp_path / name, "old") for name in ("s1.bai", "s1.bam.bai")]
+    copies = list(map(Path, client.iter_files(indexes)))  # which claims nothing
+    for path in indexes:
+        path.write_text("the new one")
+
+    get(client, write(tmp_path / "s1.bam", "reads"))
+
+    assert [copy.read_text() for copy in copies] == ["the new one"] * 2
+
+
 @pytest.mark.parametrize("is_alias", [False, True])
 def test_only_the_namesakes_of_an_alias_need_a_listing(client, tmp_path, monkeypatch, is_alias):
     monkeypatch.setattr(siblings, "BYTES_PER_QUESTION", 0)
