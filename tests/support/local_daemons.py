@@ -178,9 +178,9 @@ class LocalNode(Server):
         files: list[dict[str, Any]] = json.loads(done.stdout)
         return files
 
-    def status(self) -> dict[str, Any]:
+    def status(self, *, measure: bool = False) -> dict[str, Any]:
         with Client(os.fsencode(self.socket)) as client:
-            return client.status()
+            return client.connections.status(measure=measure)
 
     def wait_for_tracker(self) -> None:
         wait_until(

@@ -23,6 +23,7 @@ from tests.support.users import ANN, BEN, OWN_NAME
 pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
+MEASURING_MAX_S = 3 * PATIENCE_S  # it scans /proc, which takes seconds beside emulated machines
 TIGHT = pytest.mark.parametrize("node", ['max_usage = "22MiB"'], indirect=True, ids=["tight"])
 
 
@@ -50,7 +51,7 @@ def in_mib(usage):
 def wait_for(read, expected):
     found = []
     try:
-        wait_until(lambda: found.append(read()) or found[-1] == expected, PATIENCE_S, "the usage")
+        wait_until(lambda: found.append(read()) or found[-1] == expected, MEASURING_MAX_S, "it")
     except TimeoutError:
         assert found[-1] == expected
 
@@ -92,10 +93,12 @@ def test_each_byte_counts_once_under_its_reason(node, top):
 
         expected = {"pinned": 2, "held": 3, "in_use": 4, "claimed": 5, "idle": 7}
         expected |= {"added": 8, "outputs": 9, "job_trees": 10}
-        wait_for(lambda: in_mib(node.status()["node"]["usage"]), expected)
-        wait_for(lambda: in_mib(node.status()["cluster"]["nodes"][0]["usage"]), expected)
+        wait_for(lambda: in_mib(node.status(measure=True)["node"]["usage"]), expected)
+        wait_for(
+            lambda: in_mib(node.status(measure=True)["cluster"]["nodes"][0]["usage"]), expected
+        )
 
-        status = node.status()["node"]
+        status = node.status(measure=True)["node"]
         assert in_mib(status["usage_by_user"][OWN_NAME]) == expected
         assert sum(status["usage"].values()) == pytest.approx(du_bytes(node.cache_dir), rel=0.02)
 
@@ -193,7 +196,7 @@ def test_doctor_names_a_pin_whose_original_is_gone(node, top):
     assert node.run("pin", gone, present, file.parent).returncode == 0
     gone.unlink(), unpinned.unlink(), shutil.rmtree(file.parent)
 
-    wait_for(lambda: node.status()["node"]["usage"]["pinned"] > 0, True)
+    wait_for(lambda: node.status(measure=True)["node"]["usage"]["pinned"] > 0, True)
     (warning,) = [each for each in doctor(node) if "originals are gone" in each]
     assert warning.endswith(f"| {file.parent}, {gone}")
 
@@ -204,7 +207,7 @@ def test_a_pinned_directory_counts_for_the_user_who_has_pinned_it(node, top):
     assert node.run("pin", *node.get(top / "sources/data", uid=ANN)).returncode == 0
 
     def pinned():
-        users = node.status()["node"]["usage_by_user"]
+        users = node.status(measure=True)["node"]["usage_by_user"]
         return {user: in_mib(usage) for user, usage in users.items() if in_mib(usage)}
 
     wait_for(pinned, {"root": {"pinned": 3}})

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 # Between two measurements lie at least this time, and this multiple of the last one's CPU time.
 PAUSE_MIN_S = 5.0
 PAUSE_FACTOR = 100
-# A request waits for a new measurement if that is quick. Requests too take only a part of the time.
+# A request begins a measurement sooner, and waits this long for it.
 QUICK_MAX_S = 2.0
 REQUEST_PAUSE_FACTOR = 4
 # With its pauses, the walk takes a few percent of a core while it lasts.
@@ -42,11 +42,10 @@ class UsageMeter:
 
         Millions of files take long. So can /proc, if a process has mapped a file of a hung server.
         """
-        if self._cpu_s <= QUICK_MAX_S:
-            self._measure_after(REQUEST_PAUSE_FACTOR)
-            left_s = self._began_s + QUICK_MAX_S - now_s()
-            if self._measuring is not None and left_s > 0:
-                await asyncio.wait([self._measuring], timeout=left_s)
+        self._measure_after(REQUEST_PAUSE_FACTOR)
+        left_s = self._began_s + QUICK_MAX_S - now_s()
+        if self._measuring is not None and left_s > 0:
+            await asyncio.wait([self._measuring], timeout=left_s)
         return self.latest
 
     def invalidate(self) -> None:

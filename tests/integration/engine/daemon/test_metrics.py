@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -86,6 +87,9 @@ def test_each_daemon_exports_its_usage_by_reason_and_the_tracker_their_sum(local
     def of_cluster():
         return usage(tracker, "swarmcache_cluster_usage_bytes")
 
+    def pinned_on(node):
+        return node.status(measure=True)["node"]["usage"]["pinned"]
+
     assert of_cluster() == dict.fromkeys(Use, 0)
 
     pinned_bytes = 0
@@ -93,7 +97,7 @@ def test_each_daemon_exports_its_usage_by_reason_and_the_tracker_their_sum(local
         node = local.start_daemon(name, "[daemon]\nmetrics = '127.0.0.1:0'\n")
         node.get(source)
         assert node.run("pin", source).returncode == 0
-        own_bytes = node.status()["node"]["usage"]["pinned"]
+        own_bytes = wait_until(partial(pinned_on, node), 60, "a measurement")
         exported = usage(node, "swarmcache_usage_bytes")
         assert exported.keys() == set(Use) and exported["pinned"] == own_bytes >= 2 << 20
         pinned_bytes += own_bytes

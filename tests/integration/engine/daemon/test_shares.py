@@ -129,7 +129,7 @@ def test_doctor_names_the_user_who_is_at_the_limit(cluster, sources) -> None:
         assert client.status()["node"]["shortage"]["users"] == ""
 
     assert refused == str(files[2]) and "cache.max_usage_per_user" in refused.reason
-    wait_until(lambda: f"{uid} keeps 8.0" in str(node.status()), PATIENCE_S, "a measurement")
+    wait_until(lambda: f"{uid} keeps 8.0" in str(node.status()), 3 * PATIENCE_S, "the usage")
     report = json.loads(node.run("doctor", "--json").stdout)
     [finding] = [each for each in report["wrong"] if "original paths" in each["what"]]
     assert f"{uid} keeps 8.0 MiB" in finding["what"]
