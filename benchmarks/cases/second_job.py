@@ -18,7 +18,6 @@ from unittest.mock import patch
 from benchmarks.tools.datasets import Dataset
 from benchmarks.tools.local_cluster import LocalCluster, Node, run_job_as
 from benchmarks.tools.report import Figure, Options, Spread
-from swarmcache.engine.client.daemon_client import Client
 from testbed.box import wait_until
 from testbed.slow_server import SlowServer
 
@@ -144,6 +143,5 @@ class _Rig:
 
 
 def _holds_list(node: Node) -> bool:
-    with Client(bytes(node.socket)) as client:
-        cluster = client.status()["cluster"] or {}
+    cluster = node.status()["cluster"] or {}
     return any(path["holders"] for path in cluster.get("site", []))

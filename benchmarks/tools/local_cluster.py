@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
-from swarmcache.engine.client.daemon_client import Client
 from swarmcache.tools.demo.processes import OWN_COMMAND, Program
 from testbed import no_cloud
 
@@ -26,6 +26,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 CONNECT_MAX_S = 10.0
 STATUS_PAUSE_S = 0.02
 STARTING_MAX = 8  # with more daemons starting on two cores, none may be ready in time
+_PRINT_STATUS = "import json, swarmcache; print(json.dumps(swarmcache.Client().status()))"
 
 
 def clean_environment() -> None:
@@ -110,26 +111,28 @@ class Node:
         """``swarmcache rm``."""
         run_timed([self._script, "rm", source], self.socket)
 
+    def status(self) -> Any:
+        """The status document, from the node's own client, which may be of another release."""
+        python = self._script.with_name("python")
+        program = str(python) if python.exists() else sys.executable
+        command = [program, "-I", "-c", _PRINT_STATUS]
+        return json.loads(run_timed(command, self.socket)[0])
+
     def read_bytes(self) -> int:
         """What the node has read from file servers since it started."""
-        with Client(bytes(self.socket)) as client:
-            return int(client.status()["node"]["read_bytes"])
+        return int(self.status()["node"]["read_bytes"])
 
     def uploaded_bytes(self) -> int:
         """What the node has sent to peers since it started."""
-        with Client(bytes(self.socket)) as client:
-            return int(client.status()["node"]["uploaded_bytes"])
+        return int(self.status()["node"]["uploaded_bytes"])
 
     def wait_until_connected(self) -> None:
         """Poll until the daemon is connected to the tracker. Raises TimeoutError."""
         deadline_s = time.monotonic() + CONNECT_MAX_S
-        with Client(bytes(self.socket)) as client:
-            while not client.status()["node"]["tracker_connected"]:
-                if time.monotonic() > deadline_s:
-                    raise TimeoutError(
-                        f"no connection to the tracker: {self.program.stderr_tail()}"
-                    )
-                time.sleep(STATUS_PAUSE_S)
+        while not self.status()["node"]["tracker_connected"]:
+            if time.monotonic() > deadline_s:
+                raise TimeoutError(f"no connection to the tracker: {self.program.stderr_tail()}")
+            time.sleep(STATUS_PAUSE_S)
 
     def reset_peak_rss(self) -> None:
         """Restart the measurement of ``peak_rss_bytes``."""
