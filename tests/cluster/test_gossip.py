@@ -192,7 +192,7 @@ def test_the_secret_of_a_running_cluster_is_changed_and_nothing_is_dropped(tmp_p
         swarm.wait_for_tracker(box.nodes)
 
 
-@pytest.mark.timeout(2 * DETECTION_MAX_S + 60)
+@pytest.mark.timeout(3 * DETECTION_MAX_S + 60)
 def test_two_survivors_of_eight_declare_the_rest_dead_and_continue(
     tmp_path: Path,
 ) -> None:
@@ -205,6 +205,11 @@ def test_two_survivors_of_eight_declare_the_rest_dead_and_continue(
         daemons = [swarm.cluster.daemons[node.name] for node in nodes]
         assert swarm.cluster.tracker is not None
 
+        def know_all_addresses() -> bool:
+            """A node counts among the others before its address arrives, but is not logged."""
+            return all(daemon.stderr.count(" is alive") >= 7 for daemon in daemons[6:])
+
+        wait_until(know_all_addresses, DETECTION_MAX_S, "the addresses of all nodes")
         for process in (swarm.cluster.tracker, *daemons[:6]):
             process.signal(signal.SIGKILL)
 
