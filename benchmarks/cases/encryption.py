@@ -15,7 +15,6 @@ from benchmarks.tools.local_cluster import LocalCluster
 from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Spread, in_turns
 from benchmarks.tools.used_memory import leave_memory
-from swarmcache.engine.client.daemon_client import Client
 
 MIB = 1 << 20
 SIZE_MIB = 512
@@ -54,8 +53,7 @@ class _Pair:
         self._holder, self._receiver = stack.enter_context(cluster).nodes
         self._holder.get(file)
         self.get()  # opens the connections
-        with Client(bytes(self._receiver.socket)) as client:
-            counts = client.status()["node"]["connections"]
+        counts = self._receiver.status()["node"]["connections"]
         if counts["plain" if mode == "require" else "encrypted"]:
             raise ChildProcessError(f"the connections with {mode} are {counts}")
 

@@ -114,9 +114,9 @@ class Node:
     def status(self) -> Any:
         """The status document, from the node's own client, which may be of another release."""
         python = self._script.with_name("python")
-        program = str(python) if python.exists() else sys.executable
-        command = [program, "-I", "-c", _PRINT_STATUS]
-        return json.loads(run_timed(command, self.socket)[0])
+        # PYTHONPATH leads to this checkout, which only an installation must ignore.
+        program = [str(python), "-I"] if python.exists() else [sys.executable]
+        return json.loads(run_timed([*program, "-c", _PRINT_STATUS], self.socket)[0])
 
     def read_bytes(self) -> int:
         """What the node has read from file servers since it started."""

@@ -51,7 +51,9 @@ def in_mib(usage):
 def wait_for(read, expected):
     found = []
     try:
-        wait_until(lambda: found.append(read()) or found[-1] == expected, MEASURING_MAX_S, "it")
+        wait_until(
+            lambda: found.append(read()) or found[-1] == expected, MEASURING_MAX_S, "the usage"
+        )
     except TimeoutError:
         assert found[-1] == expected
 

@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 PAUSE_MIN_S = 5.0
 PAUSE_FACTOR = 100
 # A request begins a measurement sooner, and waits this long for it.
-QUICK_MAX_S = 2.0
+REQUEST_WAIT_MAX_S = 2.0
 REQUEST_PAUSE_FACTOR = 4
 # With its pauses, the walk takes a few percent of a core while it lasts.
 STEP_PAUSE_S = 0.05
@@ -43,7 +43,7 @@ class UsageMeter:
         Millions of files take long. So can /proc, if a process has mapped a file of a hung server.
         """
         self._measure_after(REQUEST_PAUSE_FACTOR)
-        left_s = self._began_s + QUICK_MAX_S - now_s()
+        left_s = self._began_s + REQUEST_WAIT_MAX_S - now_s()
         if self._measuring is not None and left_s > 0:
             await asyncio.wait([self._measuring], timeout=left_s)
         return self.latest

@@ -18,7 +18,7 @@ async def test_no_request_waits_for_a_measurement_that_hangs(monkeypatch):
         return MEASURED
 
     monkeypatch.setattr(usage, "measure_usage", measure)
-    monkeypatch.setattr(usage, "QUICK_MAX_S", 0.01)
+    monkeypatch.setattr(usage, "REQUEST_WAIT_MAX_S", 0.01)
     async with asyncio.TaskGroup() as tasks:
         context = SimpleNamespace(
             spawn=tasks.create_task,
