@@ -14,6 +14,7 @@ from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.wire.local import (
     AboutViews,
     LinkIntoView,
+    ListViews,
     ResetView,
     ViewNews,
     decode_view_answer,
@@ -27,6 +28,11 @@ OnProgress = Callable[[], object]
 def reset_view(connections: Connections, view: bytes, on_progress: OnProgress) -> None:
     """Make a view an empty directory."""
     _ask(connections, ResetView([view]), on_progress)
+
+
+def list_views(connections: Connections) -> list[bytes]:
+    """The user's views and the directories of killed jobs, on all disks."""
+    return [reply.top for reply in _ask(connections, ListViews(), lambda: None)]
 
 
 def link_into_view(
@@ -48,7 +54,9 @@ def link_into_view(
     )
 
 
-def _ask(connections: Connections, request: AboutViews, on_progress: OnProgress) -> list[ViewNews]:
+def _ask(
+    connections: Connections, request: AboutViews | ListViews, on_progress: OnProgress
+) -> list[ViewNews]:
     """Send a request, and repeat it if another job replaces the daemon meanwhile."""
     encoded = encode_request(request)
     while True:

@@ -52,6 +52,8 @@ ASIDE_PREFIX = ".swarmcache-aside-"
 # In a user's cache directory: prefix of the private directories of jobs (see ``views.py``). It is
 # not hidden, since many tools skip a path with a hidden part.
 VIEW_PREFIX = b"swarmcache-view-"
+# There, or beside a cache of ``run``: prefix of what a killed job has written into one.
+KILLED_PREFIX = b"swarmcache-killed-"
 # In a user's cache directory: the unpacked archives, under names that differ from node to node.
 EXTRACTIONS_ROOT = b"/.swarmcache-private"
 # The source paths of objects and prefixes are below it. It is not hidden, since loaders skip those.

@@ -2,19 +2,28 @@
 
     <cache.dir>/<user>/PATH                     a copy, which all of the user's jobs share
     <cache.dir>/<user>/swarmcache-view-N/PATH   what one job of ``run`` gets in its place
-    <cache.dir>/<user>/swarmcache-view-N.lock   locked by that job, and empty once it has ended
+    <cache.dir>/<user>/swarmcache-view-N.lock   locked by that job
+    <cache.dir>/<user>/swarmcache-killed-JOB    the view of a killed job, with only what that wrote
 
 A view has the inputs of ``--data`` and ``--extract``: directories of its own, hard links to the
 shared files, and real copies of the writable ones. It also has the links to a file's neighbours.
 In a shared cache, further views have the trees from which ``--mount`` takes whole directories.
-While its job runs, the lock file lists that job's directories of links, one per line.
+
+The lock file lists the job's directories of links, one per line, until the job has saved its files.
+So an unlocked view with such a list is that of a killed job, and no clean-up may simply remove it.
 """
 
 from __future__ import annotations
 
-from swarmcache.values.locations import VIEW_PREFIX
+from swarmcache.values.locations import KILLED_PREFIX, VIEW_PREFIX
 
 LOCK_SUFFIX = b".lock"
+LOCK_FILE_MAX_BYTES = 4096
+# In the directory of a killed job: a symbolic link that is as old as the message to its user.
+TOLD_MARK = b".swarmcache-told"
+KILLED_NOTE = "a killed job's files take {} ('swarmcache rm' with this path removes them)"
+KILLED_STAYS = "some of this killed job's files cannot be removed"
+_JOB_NAME_MAX_BYTES = 100
 # For this long after a job has taken a view, its lock may be passing from one process to another.
 HANDOVER_S = 10.0
 
@@ -31,6 +40,21 @@ def is_view_lock(name: bytes) -> bool:
     name = name.removeprefix(b".")  # releases up to 0.14.0 hid it
     number = name.removeprefix(VIEW_PREFIX).removesuffix(LOCK_SUFFIX)
     return number.isdigit() and name == VIEW_PREFIX + number + LOCK_SUFFIX
+
+
+def links_in_lock(content: bytes) -> list[bytes]:
+    """The directories of links that a lock file lists; none if its view has nothing to save."""
+    return list(filter(None, content.splitlines()))
+
+
+def killed_name(link_directories: list[bytes]) -> bytes:
+    """The name for a killed job's files, which is the same on all its nodes.
+
+    The last directory of links has the name of the swarm. A user can put anything in its place.
+    """
+    job = link_directories[-1].rpartition(b"-job-")[2].partition(b".")[0]
+    is_plain = job.translate(None, b"-_").isalnum() and len(job) <= _JOB_NAME_MAX_BYTES
+    return KILLED_PREFIX + (job if is_plain else b"job")
 
 
 def behind_view(path: bytes) -> bytes:

@@ -15,7 +15,7 @@ from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import acting_as
 from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.wire.local import AboutViews, Answer, End, ResetView, ViewNews
+from swarmcache.engine.wire.local import AboutViews, Answer, End, ListViews, ResetView, ViewNews
 from swarmcache.engine.wire.snapshot import is_safe_name
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.system.clock import now_s
@@ -44,6 +44,21 @@ async def answer_view_request(
     as_user = partial(acting_as, connection.credentials)
     change = partial(change_view, context.cache, user, request, as_user, on_progress)
     return [*await context.on_directory(user.uid, view_of(request.paths[0]), change), End()]
+
+
+async def list_views(
+    context: Context, connection: LocalConnection, _request: ListViews, _fds: list[int]
+) -> list[Answer]:
+    user = connection.user
+
+    def find() -> list[Answer]:
+        return [
+            ViewNews(top=disk.store.tree.path(user, top))
+            for disk in context.cache.disks.in_use
+            for top in disk.views.tops(user)
+        ]
+
+    return [*await context.on_disk(find), End()]
 
 
 def change_view(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
@@ -23,6 +23,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.system.files.disk_calls import Stamp
 from swarmcache.values.ids import DirectoryId, VersionId
+from swarmcache.values.locations import KILLED_PREFIX
 from swarmcache.values.views import behind_view, view_of
 
 _PROGRESS_ENTRIES = 512
@@ -46,19 +47,21 @@ class View:
 
     # --- removal ------------------------------------------------------------------------------
 
-    def empty(self, files: UserFiles, on_progress: Callable[[], None]) -> None:
-        """Remove everything in the view, but not the view itself."""
+    def empty(
+        self, files: UserFiles, on_progress: Callable[[], None], kept: Container[bytes] = ()
+    ) -> None:
+        """Remove everything in the view but the ``kept`` paths. The view itself stays."""
         with self._disk.files(self.user) as shared:
             for cached in self._disk.all():
                 record = cached.record
                 if record.user != self.user:
                     continue
                 if record.scope is Scope.EXTRACTION:
-                    self._unlink_extraction(cached, files, shared, on_progress)
+                    self._unlink_extraction(cached, files, shared, on_progress, kept)
                 elif record.directory_id in self.trees:
-                    self._unlink_small_files(cached, files, shared, on_progress)
+                    self._unlink_small_files(cached, files, shared, on_progress, kept)
 
-        self.empty_directory(files, self.top, on_progress)
+        self.empty_directory(files, self.top, on_progress, kept)
         self.replicas, self.trees = {}, set()
 
     def _unlink_extraction(
@@ -67,11 +70,12 @@ class View:
         files: UserFiles,
         shared: UserFiles,
         on_progress: Callable[[], None],
+        kept: Container[bytes],
     ) -> None:
         top = self.top + cached.record.root
         if cached.record.complete and is_directory(files.status(top)):
             with suppress(CopyChanged), relinking_extraction(cached, shared):
-                self.empty_directory(files, top, on_progress)
+                self.empty_directory(files, top, on_progress, kept)
 
     def _unlink_small_files(
         self,
@@ -79,6 +83,7 @@ class View:
         files: UserFiles,
         shared: UserFiles,
         on_progress: Callable[[], None],
+        kept: Container[bytes],
     ) -> None:
         record, listing = cached.record, cached.listing
         for index in range(len(listing.firsts)):
@@ -88,19 +93,25 @@ class View:
                 own = files.statuses(self.top + record.root, [entry for entry, _ in small])
                 for (entry, status), own_status in zip(small, own, strict=True):
                     # Any other file may be a replica that the shared copy no longer has.
-                    if status and own_status and os.path.samestat(status, own_status):
-                        files.unlink(self.top + record.path_of(entry.name))
+                    is_shared = status and own_status and os.path.samestat(status, own_status)
+                    if is_shared and (path := self.top + record.path_of(entry.name)) not in kept:
+                        files.unlink(path)
 
     def empty_directory(
-        self, files: UserFiles, top: bytes, on_progress: Callable[[], None]
+        self,
+        files: UserFiles,
+        top: bytes,
+        on_progress: Callable[[], None],
+        kept: Container[bytes] = (),
     ) -> None:
         directories = []
-        for count, (path, is_subdirectory) in enumerate(files.walk(top, lambda _: True)):
+        entries = files.walk(top, lambda path: path not in kept)
+        for count, (path, is_subdirectory) in enumerate(entries):
             if not count % _PROGRESS_ENTRIES:
                 on_progress()
             if is_subdirectory:
                 directories.append(path)
-            else:
+            elif path not in kept:
                 with self.unlinking(files, path):
                     files.unlink(path)
 
@@ -141,7 +152,7 @@ class View:
         with self._disk.files(self.user, chmod=False) as shared:
             while pending:
                 directory = pending.pop()
-                shared_entries = _inodes_in(shared, behind_view(directory))
+                shared_entries = _inodes_in(shared, directory.removeprefix(self.top))
                 for name, _ in _inodes_in(files, directory) - shared_entries:
                     path = directory + b"/" + os.fsencode(name)
                     if (status := files.status(path)) is None:
@@ -169,6 +180,12 @@ def tops_of_views(files: UserFiles) -> list[bytes]:
     """A user's views, also those with the hidden name that releases up to 0.14.0 gave them."""
     paths = {b"/" + name: b"/" + name.removeprefix(b".") for name in files.names(b"")}
     return [path for path, unhidden in paths.items() if view_of(unhidden) == unhidden]
+
+
+def tops_of_killed(files: UserFiles) -> list[bytes]:
+    """A user's directories with the files of killed jobs."""
+    tops = (b"/" + name for name in files.names(b"") if name.startswith(KILLED_PREFIX))
+    return sorted(top for top in tops if is_directory(files.status(top)))
 
 
 def _inodes_in(files: UserFiles, directory: bytes) -> set[tuple[str, int]]:

@@ -33,7 +33,13 @@ from swarmcache.engine.config.origins import (
     from_options,
 )
 from swarmcache.engine.config.parsers import BadEntry, parse_address
-from swarmcache.engine.config.schema import SECTIONS, Config, FileServerSettings, SiteSettings
+from swarmcache.engine.config.schema import (
+    MAX_AGE_DEFAULT_S,
+    SECTIONS,
+    Config,
+    FileServerSettings,
+    SiteSettings,
+)
 from swarmcache.errors import ConfigError
 from swarmcache.values.locations import find_config_file
 from swarmcache.values.path_expansion import expand_path
@@ -133,6 +139,13 @@ def load_setting(
     reader = _Reader({}, environ, config_file, None, ignore_unknown=ignore_unknown)
     given = reader.given.get(key)
     return reader.value(key) if given and given.origin != "default" else None
+
+
+def load_max_age_s(environ: Mapping[str, str]) -> float | None:
+    """Return ``cache.max_age`` alone, or its default. Raises ConfigError."""
+    reader, key = _Reader({}, environ, None, None, ignore_unknown=True), ("cache", "max_age")
+    max_age_s: float | None = reader.value(key) if key in reader.given else MAX_AGE_DEFAULT_S
+    return max_age_s
 
 
 def load_site(environ: Mapping[str, str], config_file: Path | None) -> SiteSettings:

@@ -53,6 +53,8 @@ from swarmcache.values.units import (
     parse_truth,
 )
 
+MAX_AGE_DEFAULT_S = 14 * 86400.0
+
 
 class Settings(Struct, frozen=True):
     """Base class of the TOML tables. Fields without a default get a per-user one in ``load``."""
@@ -176,7 +178,9 @@ class CacheSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=T
     share](../administration/disk-space.md#fair-shares). A value above `min_age` has no effect.
     """
 
-    max_age_s: Annotated[float | None, parse_max_age] = field(name="max_age", default=14 * 86400.0)
+    max_age_s: Annotated[float | None, parse_max_age] = field(
+        name="max_age", default=MAX_AGE_DEFAULT_S
+    )
     """A copy that was unused for this long is removed; `none` or 0 for never."""
 
     # 5% of a spinning disk's throughput, or 2 TB in three days. HDFS started with the same rate per

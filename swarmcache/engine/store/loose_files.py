@@ -22,13 +22,13 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.space import allocated_bytes
 from swarmcache.errors import DiskFailed
 from swarmcache.system.files.disk_calls import disk_errors
-from swarmcache.values.locations import OUTPUTS_DIRECTORY, VIEW_PREFIX
+from swarmcache.values.locations import KILLED_PREFIX, OUTPUTS_DIRECTORY, VIEW_PREFIX
 from swarmcache.values.paths import is_within
 from swarmcache.values.usage import UsageByUser, Use
 
 ENTRIES_PER_STEP = 256  # a few milliseconds
 _OUTPUTS = b"/" + os.fsencode(OUTPUTS_DIRECTORY)
-_COUNTED_TOPS = (BIN_PREFIX, b"/" + VIEW_PREFIX)
+_COUNTED_TOPS = (BIN_PREFIX, b"/" + VIEW_PREFIX, b"/" + KILLED_PREFIX)
 
 
 def count_loose_files(disks: Sequence[Registry]) -> Iterator[None]:

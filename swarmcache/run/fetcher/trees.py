@@ -20,6 +20,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 
 from swarmcache.api import Client
 from swarmcache.directories.logic.provenance import has_mtime
@@ -219,12 +220,12 @@ class View:
         self, user_directory: bytes, link_directories: Sequence[bytes], on_progress: OnProgress
     ) -> None:
         self.user_directory = user_directory
-        self.top = take_view(user_directory, link_directories)
         self.inputs: set[bytes] = set()
         self._on_progress = on_progress
 
         with Client() as client:
-            reset_view(client.connections, self.top, on_progress)
+            reset = partial(reset_view, client.connections, on_progress=on_progress)
+            self.top = take_view(user_directory, link_directories, reset)
         send(TookView(self.top))
 
     def path_of(self, copy: bytes) -> bytes:

@@ -2,7 +2,7 @@
 
 An agent holds an ``flock`` on each of its directories, and fills it only after it has the lock.
 So an unlocked directory with entries is a leftover, unless a job still needs it (``owners``). An
-empty one may be about to be locked.
+empty one may be about to be locked. What its job has written stays (``killed_files``).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from pathlib import Path
 
 from swarmcache.run.processes import fork_child
 from swarmcache.run.reports import clean_up_pulse
+from swarmcache.run.workspace import killed_files
 from swarmcache.run.workspace.owners import IsNeeded, is_reserved
 from swarmcache.run.workspace.removal import remove_tree
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
@@ -29,15 +30,23 @@ _SEIZED_SUFFIX = ".killed"
 
 
 def remove_in_background(
-    parents: Iterable[Path], swarm: str, is_needed: IsNeeded, stack: ExitStack
+    parents: Sequence[Path], swarm: str, is_needed: IsNeeded, stack: ExitStack
 ) -> None:
     """Free the leftovers' names now, and remove them in a child that ``stack`` waits for.
 
     That can take minutes, for which the job must not wait. Without a child, they stay for the next.
+    The child also names the files of killed jobs, and removes the expired ones.
     """
+
+    def clean_up(seized: Sequence[Path]) -> None:
+        pulse = clean_up_pulse()
+        remove(seized, pulse, lambda: killed_files.announce(killed_files.beside_caches(parents)))
+        killed_files.remove_expired(killed_files.beside_caches(parents), pulse)
+
     with ExitStack() as locks, suppress(OSError):
-        if leftovers := seize(parents, locks, is_needed, swarm):
-            child = fork_child(lambda: remove(leftovers, clean_up_pulse()))
+        leftovers = seize(parents, locks, is_needed, swarm)
+        if leftovers or killed_files.beside_caches(parents):
+            child = fork_child(lambda: clean_up(leftovers))
             stack.callback(os.waitpid, child, 0)
 
 
@@ -64,13 +73,22 @@ def seize(
     return seized
 
 
-def remove(seized: Sequence[Path], on_progress: Callable[[], None] = lambda: None) -> None:
-    """Remove the seized directories.
+def remove(
+    seized: Sequence[Path],
+    on_progress: Callable[[], None] = lambda: None,
+    on_rescued: Callable[[], None] = lambda: None,
+) -> None:
+    """Move their jobs' files out of the seized directories, call ``on_rescued``, and remove them.
 
     Those with a ``CACHE_BASE_LINK`` go last, so that the next attempt finds the rest if this one is
-    killed too.
+    killed too, or has to leave one.
     """
-    for path in sorted(seized, key=lambda path: os.path.lexists(path / CACHE_BASE_LINK)):
+    emptied = [path for path in seized if killed_files.rescue(path, on_progress)]
+    on_rescued()
+
+    guides = [path for path in emptied if os.path.lexists(path / CACHE_BASE_LINK)]
+    others = [path for path in emptied if path not in guides]
+    for path in others + guides if len(emptied) == len(seized) else others:
         remove_tree(path, on_progress)
 
 

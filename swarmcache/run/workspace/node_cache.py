@@ -27,7 +27,7 @@ from pathlib import Path
 
 from swarmcache.run.reports import clean_up_pulse
 from swarmcache.run.workspace import leftovers, owners
-from swarmcache.run.workspace.removal import remove_tree
+from swarmcache.run.workspace.killed_files import remove_cache
 from swarmcache.system.files.own_directory import open_own_directory
 from swarmcache.values.locations import SWARM_SOCKET_NAME
 
@@ -139,10 +139,10 @@ class NodeCache:
                     saved = self.path / ".saved"
                     leftovers.remove_files([*saved.read_bytes().split(b"\0"), bytes(saved)])
                 elif (removed := leftovers.renamed(self.path)) == self.path:
-                    remove_tree(self.path, clean_up_pulse())  # no job may join meanwhile
+                    remove_cache(self.path, clean_up_pulse())  # no job may join meanwhile
                     return
         if removed is not None:
-            remove_tree(removed, clean_up_pulse())
+            remove_cache(removed, clean_up_pulse())
 
     @contextmanager
     def _others(self) -> Iterator[list[str]]:

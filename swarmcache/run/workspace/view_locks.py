@@ -1,10 +1,8 @@
 """Reserves a view (``values/views.py``) for one job.
 
 The fetcher takes it and tells the agent, which holds it until the job's files are saved. The
-daemon empties it then, or later if the agent was killed.
-
-A view is a job's private directory in the cache. Its lock file lists the job's directories of
-links, and is emptied when the view is released.
+daemon empties it then. If the agent was killed, the daemon does so later, or when another job asks,
+and moves aside what the job has written.
 """
 
 from __future__ import annotations
@@ -13,40 +11,73 @@ import fcntl
 import itertools
 import os
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 
+from swarmcache.errors import DaemonRefused
 from swarmcache.run.reports import clean_up_pulse
 from swarmcache.values.locations import VIEW_PREFIX
-from swarmcache.values.views import HANDOVER_S, LOCK_SUFFIX
+from swarmcache.values.views import HANDOVER_S, LOCK_FILE_MAX_BYTES, LOCK_SUFFIX, links_in_lock
 
 # The daemon has the lock of a released view while it removes that.
 _LOCK_ATTEMPTS = 20
 _LOCK_PAUSE_S = 0.05
+_TAKEN = b"\n"  # the content of the lock file of a view that is in use, but has nothing to save
+
+Reset = Callable[[bytes], None]  # has the daemon empty a view
 
 
-def take_view(user_directory: bytes, link_directories: Sequence[bytes]) -> bytes:
-    """Lock a view until this process exits, and return its path. Raises OSError.
+def take_view(user_directory: bytes, link_directories: Sequence[bytes], reset: Reset) -> bytes:
+    """Lock an empty view until this process exits, and return its path.
 
-    It has the lowest free number, so that consecutive jobs get the same real paths.
+    It has the lowest free number, so that consecutive jobs get the same real paths. Its lock is
+    shared, so that the agent can hold it too. Raises OSError, and what ``reset`` raises.
     """
-    views = (b"%s/%s%d" % (user_directory, VIEW_PREFIX, number) for number in itertools.count())
-    return next(view for view in views if _try_to_take(view, link_directories))
+    numbers = itertools.count()
+    while True:
+        view = b"%s/%s%d" % (user_directory, VIEW_PREFIX, next(numbers))
+        with _lock_file(view) as fd:
+            if _lock(fd) and _empty_unless_needed(view, fd, reset):
+                os.pwrite(fd, b"\n".join(link_directories), 0)
+                fcntl.flock(os.dup(fd), fcntl.LOCK_SH)  # the duplicate stays open
+                return view
 
 
-def _try_to_take(view: bytes, link_directories: Sequence[bytes]) -> bool:
-    """Try to take a view. On success its lock becomes shared, so that the agent can hold it too."""
-    with ExitStack() as opened:
-        fd = os.open(view + LOCK_SUFFIX, os.O_RDWR | os.O_CREAT, 0o644)
-        opened.callback(os.close, fd)
-        if not _lock(fd) or _may_have_job(view, fd, link_directories):
+def reset_if_killed(view: bytes, reset: Reset) -> None:
+    """Have the view of a killed job emptied now. Raises OSError, and what ``reset`` raises."""
+    with _lock_file(view) as fd:
+        if _links_in(fd):
+            fcntl.flock(fd, fcntl.LOCK_SH)  # waits for the daemon, if that has begun by itself
+            if _lock(fd):
+                _empty_unless_needed(view, fd, reset)
+
+
+@contextmanager
+def _lock_file(view: bytes) -> Iterator[int]:
+    fd = os.open(view + LOCK_SUFFIX, os.O_RDWR | os.O_CREAT, 0o644)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _links_in(lock_fd: int) -> list[bytes]:
+    return links_in_lock(os.pread(lock_fd, LOCK_FILE_MAX_BYTES, 0))
+
+
+def _empty_unless_needed(view: bytes, lock_fd: int, reset: Reset) -> bool:
+    """Empty a locked view and then its lock file. False if a former job's files must stay there."""
+    former_links = _links_in(lock_fd)
+    if former_links and _may_have_job(view, lock_fd, former_links):
+        return False
+    try:
+        reset(view)
+    except DaemonRefused:
+        if former_links:
             return False
-
-        os.ftruncate(fd, 0)
-        os.pwrite(fd, b"\n".join(link_directories), 0)
-        fcntl.flock(fd, fcntl.LOCK_SH)
-        opened.pop_all()
-        return True
+        raise
+    os.ftruncate(lock_fd, 0)
+    return True
 
 
 def _lock(fd: int) -> bool:
@@ -64,16 +95,13 @@ def _lock(fd: int) -> bool:
 def _may_have_job(view: bytes, lock_fd: int, link_directories: Sequence[bytes]) -> bool:
     """Whether an unlocked view may be in use by a job whose agent was killed.
 
-    If this job has taken over that job's directory of links, it has found that job to be over.
+    Its directories of links stay until it is found to be over (``leftovers``). The first may have a
+    stable name, which another job can have by now.
     """
-    status = os.fstat(lock_fd)
-    if not status.st_size:
-        return False
-    if time.time() < status.st_mtime + HANDOVER_S:
+    if time.time() < os.fstat(lock_fd).st_mtime + HANDOVER_S:
         return True
-
-    former_directories = os.pread(lock_fd, status.st_size, 0).splitlines()
-    return os.path.lexists(view) and set(former_directories).isdisjoint(link_directories)
+    own_directories = link_directories[1:] or link_directories
+    return os.path.lexists(view) and any(map(os.path.lexists, own_directories))
 
 
 class HeldViews:
@@ -92,6 +120,13 @@ class HeldViews:
             with suppress(OSError):
                 self._lock_fds[view] = os.open(view + LOCK_SUFFIX, os.O_RDWR)
                 fcntl.flock(self._lock_fds[view], fcntl.LOCK_SH)
+
+    def mark_saved(self) -> None:
+        """Record that the views have nothing left to save, so that any clean-up may empty them."""
+        for lock_fd in self._lock_fds.values():
+            with suppress(OSError):
+                os.ftruncate(lock_fd, 0)
+                os.pwrite(lock_fd, _TAKEN, 0)
 
     def release(self) -> None:
         """Give up the views. If the daemon has not emptied one, remove what needs no daemon."""

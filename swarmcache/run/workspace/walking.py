@@ -7,12 +7,8 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from swarmcache.directories.logic.layout import LMDB_LOCK, is_library_lock
-from swarmcache.values.locations import VIEW_PREFIX
-
-# See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
-CACHE_TAG = b"CACHEDIR.TAG"
-_OWN_PREFIXES = (b".swarmcache-", VIEW_PREFIX)
+from swarmcache.directories.logic.layout import is_library_lock
+from swarmcache.directories.records.written import CACHE_TAG, is_disposable
 
 # Given a directory and its entries, returns those that a walk is to examine.
 Sift = Callable[[bytes, Iterable[os.DirEntry[bytes]]], Iterable[os.DirEntry[bytes]]]
@@ -58,8 +54,3 @@ def _entries_to_examine(directory: bytes, sift: Sift | None) -> list[os.DirEntry
     is_cache = any(entry.name == CACHE_TAG and not entry.is_symlink() for entry in entries)
     # In this order, each segment of a snapshot is decoded about once.
     return [] if is_cache else sorted(entries, key=lambda entry: entry.name)
-
-
-def is_disposable(name: bytes) -> bool:
-    """Whether a name is never worth saving: bytecode, LMDB's lock, or swarmcache's own."""
-    return name in (b"__pycache__", LMDB_LOCK) or name.startswith(_OWN_PREFIXES)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from enum import StrEnum
+from itertools import chain
 from pathlib import Path
 from typing import Annotated
 
@@ -39,8 +40,9 @@ from swarmcache.engine.wire.local import (
     Unpin,
     Verify,
 )
-from swarmcache.errors import LocalError
+from swarmcache.errors import DaemonUnavailable, LocalError, ReasonCode
 from swarmcache.system.console import EXIT_FAILED, report
+from swarmcache.tools.cache import killed_beside_caches
 from swarmcache.tools.kept_cache import client_of_cache
 from swarmcache.values.escapes import escape_controls
 from swarmcache.values.units import rounded_size
@@ -130,7 +132,8 @@ def ls(
 
     Where no daemon runs, it lists the cache that "run --keep-cache" has left on this node.
 
-    Unfinished downloads take space too, such as those of a cancelled job. Each is named on stderr.
+    Unfinished downloads take space too, such as those of a cancelled job. Each is named on stderr,
+    and so is each directory with files that a killed job has written.
 
     On a narrow terminal, some columns are hidden and long paths are shortened. If "kept by" is
     hidden, "state" names the job or process instead. To see everything, use a pipe: swarmcache ls |
@@ -139,10 +142,18 @@ def ls(
     Exit code 1: nothing is cached at a PATH.
     """
 
-    replies, request = _Replies(), Ls(real_paths(paths), directories)
+    replies, named = _Replies(), real_paths(paths)
+    killed = killed_beside_caches.notes_at(named or [b"/"])
+    request = Ls(_without(named, killed), directories)
     with ExitStack() as stack:
-        client = stack.enter_context(client_of_cache(socket, config_file))
-        files: Iterable[CachedFile] = replies.files(_ask(client, request))
+        files: Iterable[CachedFile] = list(replies.files(killed))
+        try:
+            if request.paths or not named:
+                client = stack.enter_context(client_of_cache(socket, config_file))
+                files = replies.files(_ask(client, request))
+        except DaemonUnavailable as error:
+            if named or socket or not killed or error.reason_code != ReasonCode.NO_DAEMON:
+                raise
         if sort is not SortBy.none:
             files = sorted(files, key=SORT_KEYS[sort.value], reverse=reverse)
             stack.close()  # a pager must not keep jobs from a kept cache
@@ -172,14 +183,28 @@ def rm(
 
     Where no daemon runs, it removes from the cache that "run --keep-cache" has left on this node.
 
+    The files that a killed job has written are removed only if PATH is their directory, which "ls"
+    names.
+
     A download is ended and its space is freed, unless a client still waits for it.
 
     Exit code 0: all files were or will be removed. 1: a file was not cached or was kept; it is
     named on stderr, and the others were removed.
     """
-    request = Rm(real_paths(paths), force)
-    with client_of_cache(socket, config_file) as client:
-        raise typer.Exit(run_request(client, request, as_json=as_json))
+    named = real_paths(paths)
+    killed = killed_beside_caches.remove(named)
+    request = Rm(_without(named, killed), force)
+    with ExitStack() as stack:
+        answers: Iterable[AboutFile] = killed
+        if request.paths:
+            client = stack.enter_context(client_of_cache(socket, config_file))
+            answers = chain(killed, _ask(client, request))
+        raise typer.Exit(_show_outcomes(answers, request, as_json=as_json))
+
+
+def _without(paths: list[bytes], answered: list[Outcome]) -> list[bytes]:
+    done = {outcome.path for outcome in answered}
+    return [path for path in paths if path not in done]
 
 
 @app.command()
@@ -267,8 +292,12 @@ def _print_files(files: Iterable[CachedFile], *, as_json: bool) -> None:
 
 def run_request(client: Client, request: AboutCache, *, as_json: bool) -> int:
     """Send a request, report its failures on stderr, and return the exit code."""
+    return _show_outcomes(_ask(client, request), request, as_json=as_json)
+
+
+def _show_outcomes(answers: Iterable[AboutFile], request: AboutCache, *, as_json: bool) -> int:
     replies = _Replies()
-    outcomes = replies.outcomes(_ask(client, request))
+    outcomes = replies.outcomes(answers)
     try:
         with ExitStack() as stack:
             if as_json or isinstance(request, Verify):  # other requests print nothing

@@ -35,7 +35,7 @@ from swarmcache.system.files.in_use import UseCheck
 from swarmcache.system.files.own_directory import check_ours
 from swarmcache.tools.doctor.findings import Finding, Found, Note, error_finding, name_list
 from swarmcache.tools.doctor.tree_walk import walk
-from swarmcache.values.locations import RESULTS_DIRECTORY
+from swarmcache.values.locations import KILLED_PREFIX, RESULTS_DIRECTORY
 from swarmcache.values.units import rounded_size
 from swarmcache.values.views import is_view_lock, view_of
 
@@ -317,6 +317,7 @@ class _Directory:
                 top == ".swarmcache"
                 or within[:1] == [RESULTS_DIRECTORY]
                 or view_of(os.fsencode(relative_path))  # the daemon removes it after its job
+                or "".join(within[:1]).startswith(KILLED_PREFIX.decode())  # ``ls`` shows it
                 or relative_path in cached_dirs
             ):
                 directories.clear()

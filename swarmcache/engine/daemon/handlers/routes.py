@@ -6,7 +6,7 @@ from functools import partial
 
 from swarmcache.directories.daemon.driver import Directories
 from swarmcache.directories.daemon.handler import DirectoryHandler
-from swarmcache.directories.views.handler import answer_view_request
+from swarmcache.directories.views.handler import answer_view_request, list_views
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.handlers.get import GetHandler
 from swarmcache.engine.daemon.handlers.lookup import Lookup
@@ -55,6 +55,7 @@ def build_dispatcher(
     dispatcher.route_async(local.OfferReplicas, ReplicaBatches(context, transfers).handle)
     dispatcher.route_async(local.AboutCache, CacheHandler(context, transfers, maintenance).handle)
     dispatcher.route_async(local.AboutViews, partial(answer_view_request, context))
+    dispatcher.route_async(local.ListViews, partial(list_views, context))
     dispatcher.route_async(local.AboutPlaces, LocateHandler(context).handle)
     dispatcher.route_async(local.SpaceAt, partial(answer_space, context))
     admin = AdminHandler(context, transfers, maintenance)

@@ -24,6 +24,7 @@ from swarmcache.system.confined import UNREACHABLE, open_within, status_within
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, disk_errors
 from swarmcache.values.locations import (
     ALIASES_DIRECTORY,
+    KILLED_PREFIX,
     LINK_MTIME_NS,
     LINK_PREFIX,
     OWN_DIRECTORY,
@@ -93,7 +94,7 @@ class _Sweep:
 
     def _may_have_aliases(self, directory: bytes) -> bool:
         name = os.fsdecode(os.path.basename(directory))
-        if name.startswith((OWN_DIRECTORY, VIEW_PREFIX.decode())):
+        if name.startswith((OWN_DIRECTORY, VIEW_PREFIX.decode(), KILLED_PREFIX.decode())):
             return name == ALIASES_DIRECTORY
         return not self._disk.directories_around(self._user, directory)
 

@@ -1,0 +1,41 @@
+"""The files of killed jobs beside the caches of ``run``, for ``ls`` and ``rm``.
+
+No daemon knows of them (``run/workspace/killed_files.py``), so the command answers by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from swarmcache.engine.wire.local import Outcome
+from swarmcache.run.workspace import killed_files
+from swarmcache.run.workspace.places import socket_places
+from swarmcache.run.workspace.walking import walk
+from swarmcache.values.paths import is_within
+from swarmcache.values.units import rounded_size
+from swarmcache.values.views import KILLED_NOTE, KILLED_STAYS
+
+
+def notes_at(paths: Sequence[bytes]) -> list[Outcome]:
+    """A note for each directory at or below these paths."""
+    found = (top for top in _directories() if any(is_within(top, path) for path in paths))
+    sizes = {top: _size_bytes(top) for top in found}
+    return [Outcome(top, True, KILLED_NOTE.format(rounded_size(n)), n) for top, n in sizes.items()]
+
+
+def remove(paths: Sequence[bytes]) -> list[Outcome]:
+    """Remove the directories that have exactly these paths."""
+    outcomes = []
+    for top in _directories():
+        if top in paths:
+            size_bytes, is_gone = _size_bytes(top), killed_files.remove(top)
+            outcomes.append(Outcome(top, is_gone, "" if is_gone else KILLED_STAYS, size_bytes))
+    return outcomes
+
+
+def _directories() -> list[bytes]:
+    return killed_files.beside_caches(place.path for place in socket_places())
+
+
+def _size_bytes(top: bytes) -> int:
+    return sum(512 * status.st_blocks for _, status in walk(top, lambda _: True))

@@ -1,0 +1,137 @@
+"""The removal of a killed job's cache, as by the epilog, spares what the job has written."""
+
+import errno
+import os
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from swarmcache.directories.records.given import GIVEN_PREFIX, encode_given
+from swarmcache.errors import DaemonRefused
+from swarmcache.run.workspace import killed_files, leftovers
+from swarmcache.run.workspace.places import Place
+from swarmcache.run.workspace.view_locks import reset_if_killed, take_view
+from tests.support.run.workspaces import PREFIX, left_in
+from tests.support.trees import write
+from tests.support.users import ANN
+
+KILLED = "swarmcache-killed-7-ab"
+
+
+@pytest.fixture
+def view(tmp_path, monkeypatch):
+    """That of a killed job, which was given `d/input`."""
+    (tmp_path / "sockets").mkdir()
+    monkeypatch.setattr(killed_files, "socket_places", lambda: [Place(tmp_path / "sockets")])
+    view = left_in(tmp_path / "base", "stable0.cache") / "files/me/swarmcache-view-0"
+    write(view, {"d/input": "in"})
+    status = (view / "d/input").stat()
+    given = {b"/d/input": (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ino)}
+    (view / os.fsdecode(GIVEN_PREFIX + b"1")).write_bytes(encode_given(given))
+    links = (f"{tmp_path}/sockets/{PREFIX}{name}.paths" for name in ("stable0", "7-ab"))
+    Path(f"{view}.lock").write_text("\n".join(links))
+    os.utime(f"{view}.lock", (1, 1))
+    return view
+
+
+def sweep(tmp_path):
+    """Returns the files that stay."""
+    with ExitStack() as locks:
+        leftovers.remove(leftovers.seize([tmp_path / "base"], locks, lambda _: False))
+    paths = (it for it in (tmp_path / "base").rglob("*") if it.is_symlink() or it.is_file())
+    return sorted(str(path.relative_to(tmp_path / "base")) for path in paths)
+
+
+def test_only_results_stay_and_only_their_user_reaches_them(view, tmp_path):
+    write(tmp_path, {"outside/file": "x"})
+    write(view, {"d/closed/result": "1", "d/cache/CACHEDIR.TAG": "", "d/cache/x/y": "1"})
+    (view / "d/link").symlink_to(tmp_path / "outside")
+    (view / "d/closed").chmod(0)
+    (view / "d").rename(view / "e")
+    view.chmod(0o777)
+
+    assert sweep(tmp_path) == [f"{KILLED}/e/closed/result", f"{KILLED}/e/link"]
+    top = tmp_path / "base" / KILLED
+    assert killed_files.beside_caches([tmp_path / "sockets"]) == [bytes(top)]
+    assert top.stat().st_mode & 0o777 == 0o700 and (tmp_path / "outside/file").exists()
+
+    assert killed_files.remove(bytes(top)) and os.listdir(tmp_path / "sockets") == []
+
+
+def test_an_edited_input_is_a_result(view, tmp_path):
+    (view / "d/input").write_text("edited")
+
+    assert sweep(tmp_path) == [f"{KILLED}/d/input"]
+
+
+def test_files_that_their_job_has_saved_go(view, tmp_path):
+    write(view, {"result": "1"})
+    Path(f"{view}.lock").write_text("\n")
+
+    assert sweep(tmp_path) == []
+
+
+def test_what_an_interrupted_removal_leaves_is_no_result(view, tmp_path):
+    assert killed_files.rescue(view.parents[2], lambda: None)
+    (view / os.fsdecode(GIVEN_PREFIX + b"1")).unlink()
+
+    assert sweep(tmp_path) == []
+
+
+def test_a_link_in_place_of_a_view_is_not_followed(view, tmp_path):
+    view.symlink_to(view.rename(tmp_path / "outside"))
+    write(tmp_path, {"outside/result": "1"})
+
+    assert sweep(tmp_path) == []
+    assert (tmp_path / "outside/d/input").exists()
+
+
+def test_on_a_full_disk_the_copies_go_first_and_the_results_never(view, tmp_path, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    write(view.parent, {"nfs/copy": "x", f"{view.name}/result": "1"})
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rename", full)
+        names = {os.path.basename(path) for path in sweep(tmp_path)}
+
+    assert "result" in names and not names & {"copy", "input"}
+    assert sweep(tmp_path) == [f"{KILLED}/result"]
+
+
+@pytest.mark.as_root
+def test_the_directories_and_links_of_other_users_are_not_mine(tmp_path):
+    write(tmp_path, {f"base/{KILLED}/result": "1", f"base/{KILLED}c/result": "1"})
+    (tmp_path / KILLED).symlink_to(tmp_path / "base" / KILLED)
+    (tmp_path / f"{KILLED}c").symlink_to(tmp_path / "base" / f"{KILLED}c")
+    for path in (tmp_path / KILLED, tmp_path / "base" / f"{KILLED}c"):
+        os.lchown(path, ANN, ANN)
+
+    assert killed_files.beside_caches([tmp_path]) == []
+
+
+def test_a_view_is_not_reset_while_its_job_may_run(view, tmp_path):
+    resets = []
+    (links := tmp_path / f"sockets/{PREFIX}7-ab.paths").mkdir()
+    (tmp_path / f"sockets/{PREFIX}stable0.paths").mkdir()  # of a later job
+
+    reset_if_killed(bytes(view), resets.append)
+    assert resets == []
+    links.rmdir()
+    for _ in range(2):
+        reset_if_killed(bytes(view), resets.append)
+    assert resets == [bytes(view)]
+
+
+def test_a_view_whose_results_cannot_be_moved_aside_is_not_taken(view, monkeypatch):
+    def reset(path):
+        if path == bytes(view):
+            raise DaemonRefused("no space")
+
+    monkeypatch.setattr(os, "dup", lambda fd: fd)
+    former = Path(f"{view}.lock").read_text()
+
+    assert take_view(bytes(view.parent), [b"/links"], reset).endswith(b"view-1")
+    assert Path(f"{view}.lock").read_text() == former
