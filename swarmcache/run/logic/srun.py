@@ -22,16 +22,19 @@ _WITH_VALUE = """accel-bind account acctg-freq bb bbf bcast-exclude begin chdir 
     core-spec cores-per-socket cpu-bind cpu-freq cpu_bind cpus-per-gpu cpus-per-task deadline
     delay-boot dependency distribution epilog error exclude export extra extra-node-info gid
     gpu-bind gpu-freq gpus gpus-per-node gpus-per-socket gpus-per-task gres gres-flags het-group
-    hint ignore-signals input job-name jobid licenses mail-type mail-user mcs-label mem mem-bind
-    mem-per-cpu mem-per-gpu mem-update mem_bind mincpus mpi msg-timeout network nodefile nodelist
-    nodes ntasks ntasks-per-core ntasks-per-gpu ntasks-per-node ntasks-per-socket ntasks-per-tres
-    open-mode output pack-group partition power prefer priority profile prolog qos relative
-    reservation resources runtime segment signal slurmd-debug sockets-per-node switches task-epilog
-    task-prolog tasks-per-node thread-spec threads threads-per-core time time-min tmp treewidth
-    tres-bind tres-per-task uid wait wckey"""
+    hint ignore-signals input job-name jobid kv layout licenses mail-type mail-user max-pids
+    mcs-label mem mem-bind mem-per-cpu mem-per-gpu mem-update mem_bind mincpus mpi msg-timeout
+    network nodefile nodelist nodes ntasks ntasks-per-core ntasks-per-gpu ntasks-per-node
+    ntasks-per-socket ntasks-per-tres open-mode output pack-group partition power prefer priority
+    profile prolog qos relative relay-io reservation resources runtime segment signal slurmd-debug
+    sockets-per-node step-dependency switches task-epilog task-prolog tasks-per-node thread-spec
+    threads threads-per-core time time-min tmp treewidth tres-bind tres-per-task uid wait wckey"""
 _TAKES_VALUE = dict.fromkeys(_FLAGS.split(), False) | dict.fromkeys(_WITH_VALUE.split(), True)
 # A Slurm that lacks these accepts abbreviations that they make ambiguous, such as --par.
-_RECENT = {"async", "ignore-signals", "mem-update", "parsable", "resources", "runtime", "treewidth"}
+_RECENT = {
+    *("async", "ignore-signals", "kv", "layout", "max-pids", "mem-update", "parsable"),
+    *("relay-io", "resources", "runtime", "step-dependency", "treewidth"),
+}
 
 _FLAG_LETTERS = "EhHlOQsuvVXZ"
 _LETTERS_WITH_OPTIONAL_VALUE = "IkK"
