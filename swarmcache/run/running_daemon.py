@@ -72,6 +72,8 @@ def inability_to_encrypt() -> str:
         check_library()
     except ImportError as error:
         return f"{error}: pip install --upgrade cryptography"
+    except ConfigError as error:
+        return str(error)
     return ""
 
 

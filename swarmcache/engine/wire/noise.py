@@ -20,7 +20,7 @@ from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from swarmcache.errors import AuthenticationFailed
+from swarmcache.errors import AuthenticationFailed, ConfigError
 
 PROTOCOL_NAME = b"Noise_NNpsk0_25519_AESGCM_SHA256"
 KEY_BYTES = 32  # also DHLEN and HASHLEN
@@ -39,11 +39,14 @@ _nonce = struct.Struct("!4xQ").pack  # section 12.4
 
 
 def check_library() -> None:
-    """Raises ImportError if ``cryptography`` lacks what connections need."""
+    """Raises ConfigError if OpenSSL lacks what connections need."""
     try:
         X25519PrivateKey.generate()
-    except UnsupportedAlgorithm as error:  # in OpenSSL's FIPS mode
-        raise ImportError(str(error)) from error
+    except UnsupportedAlgorithm as error:
+        raise ConfigError(
+            "OpenSSL offers no X25519 for encryption, as in FIPS mode",
+            remedy='give --no-encrypt to "run" or "start", or set cluster.encryption = "off"',
+        ) from error
 
 
 def slow_library() -> str:

@@ -16,6 +16,10 @@ from tests.support.local_daemons import COMMAND, LocalDaemons
 
 REQUIRE = '[cluster]\nencryption = "require"\n'
 OFF = '[cluster]\nencryption = "off"\n'
+WITHOUT_X25519 = """
+from cryptography.hazmat.backends.openssl.backend import backend
+backend.x25519_supported = lambda: False
+"""
 FIRST_HOST_ENCRYPTS = (
     "from swarmcache.run.coordinator import checks; checks.refusal_to_encrypt = str"
 )
@@ -116,3 +120,30 @@ def test_a_job_does_not_start_without_the_library(tmp_path, monkeypatch, capsys)
 
     assert prepare_run(["sh", "-c", "exit 7"], encrypt=True)() == 1
     assert "pip install --upgrade cryptography" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        (["run", "--encrypt", "true"], 1),
+        (["tracker", "--listen=127.0.0.1:0", "--state-dir=state"], 2),
+    ],
+)
+def test_in_fips_mode_the_message_says_how_to_turn_encryption_off(tmp_path, words, code):
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_X25519)
+    environ = {"PYTHONPATH": str(tmp_path), "SWARMCACHE_SOCKET": str(tmp_path / "no-daemon")}
+    environ |= {"HOME": str(tmp_path), "SWARMCACHE_RUN__CACHE_DIR": str(tmp_path)}
+
+    done = subprocess.run(
+        [*COMMAND, *words],
+        env=os.environ | environ,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == code, done.stderr
+    assert all(part in done.stderr for part in ("FIPS", "--no-encrypt", '"off"')), done.stderr
+    assert "pip install" not in done.stderr
