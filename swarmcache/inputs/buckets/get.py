@@ -179,7 +179,7 @@ def _warn_of_unused(patterns: Patterns, answer: Answer) -> None:
     if unused := patterns.unused_includes(names):
         globs = ", ".join(repr(f"include={glob}") for glob in unused[:_GLOBS_NAMED_MAX])
         more = " and others" if unused[_GLOBS_NAMED_MAX:] else ""
-        warning = f"no object is selected by {globs}{more}"
+        warning = f"no object matches {globs}{more}"
         answer.reason = "; ".join(filter(None, [answer.reason, warning]))
 
 

@@ -486,7 +486,7 @@ def test_a_pattern_that_selects_nothing_is_named_on_each_node(bucket, nodes):
         code, (path,), said = finish(start_get(node, bucket.url("set?include=d/&include=lrage")))
 
         assert (code, len(content(path))) == (0, 2)
-        assert said.endswith(": no object is selected by 'include=lrage'\n")
+        assert said.endswith(": no object matches 'include=lrage'\n")
 
 
 @pytest.mark.parametrize("key", ["set/large", "set?include=large", "set/d"])

@@ -106,6 +106,16 @@ def test_a_job_gets_a_selection_under_the_name_of_its_prefix(bucket, tmp_path):
     assert sorted(done.stdout.split()) == sorted(["ckpt", *MODEL, "ckpt/logs/train.log"])
 
 
+def test_run_names_an_include_that_selects_nothing(bucket, tmp_path):
+    store(bucket, "ckpt/", MODEL)
+    given = "--data=D=s3://data/ckpt/?include=*.json&include=*.safetensor"
+
+    done = run(tmp_path, given, "true", **bucket.environ())
+
+    assert done.returncode == 0, done.stderr
+    assert "no object matches 'include=*.safetensor'\n" in done.stderr
+
+
 @pytest.mark.parametrize(
     "options", [["--mount=s3://data/set"], ["--data=D=s3://data/set", "--exclude=*.pt"]]
 )
