@@ -86,6 +86,8 @@ class CacheRoot:
             check_ours(own_fd, self.own, "cache.dir", forbidden=0o077)
             self.form_marks = FormMarks(own_fd, self.own, durability)
             self._lock_fd = self._lock(stack, own_fd)
+            # On an overlay without ``xino``, files have another device than directories.
+            self.file_device = os.fstat(self._lock_fd).st_dev
             self.objects_fd = self._open_directory(stack, "objects", own_fd)
             self.partial_fd = self._open_directory(stack, "partial", own_fd)
         self._restoring = threading.Lock()
@@ -234,7 +236,7 @@ class CacheRoot:
             status = status_within(path[len(self.path) + 1 :], self.fd)
         except OSError:
             return None  # the slow path finds the cause
-        unchanged = status.st_dev == self._device and Stamp.of(status) == stamp
+        unchanged = status.st_dev == self.file_device and Stamp.of(status) == stamp
         return status if unchanged else None
 
     def _is_it(self, there: os.stat_result) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -84,7 +83,7 @@ class Survey:
 
     def _opened(self, disk: CacheDir, entries: Iterable[Entry]) -> set[VersionId]:
         with disk_errors("find out which files are in use"):
-            device = os.fstat(disk.store.objects.fd).st_dev
+            device = disk.root.file_device
             rows = {(device, entry.replica.stamp.inode): entry.replica for entry in entries}
             created_s = {file: row.created_s for file, row in rows.items()}
             files = self._disks.open_files.among(created_s) if rows else ()

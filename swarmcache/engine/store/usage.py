@@ -104,7 +104,7 @@ class _Tally:
     def _opened(self, disk: CacheDir, page: Sequence[Occupant]) -> set[VersionId]:
         """The replicas that a process uses, of those for which that would be the reason."""
         with disk_errors("find out which files are in use"):
-            device = os.fstat(disk.store.objects.fd).st_dev
+            device = disk.root.file_device
             rows = {(device, row.inode): row for row in page if not row.is_marked}
             created_s = {file: row.created_s for file, row in rows.items()}
             files = self._open_files.among(created_s) if rows else ()

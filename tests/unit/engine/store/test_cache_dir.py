@@ -1056,7 +1056,7 @@ def test_a_non_root_daemon_keeps_a_directory_with_a_users_symlink(
     ann = User(ANN, "ann")
     with as_stranger():
         path, fd = open_cache_root(str(root))
-        tree = UserTree(path, fd)
+        tree = UserTree(path, fd, os.fstat(fd).st_dev)
         object_fd = os.open("object", os.O_CREAT | os.O_WRONLY, dir_fd=fd)
         tree.link(ann, b"/nfs/runs/a", ("object", fd), ("scratch", fd), set())
         copy = Path(os.fsdecode(tree.path(ann, b"/nfs/runs/a")))
@@ -1080,7 +1080,7 @@ def test_without_acls_only_the_daemons_own_user_is_served(root: Path) -> None:
         from swarmcache.engine.store.cache_root import open_cache_root
         from swarmcache.engine.layout.user_tree import UserTree
         path, fd = open_cache_root(sys.argv[2])
-        tree = UserTree(path, fd)
+        tree = UserTree(path, fd, os.fstat(fd).st_dev)
         os.close(os.open("object", os.O_CREAT | os.O_WRONLY, dir_fd=fd))
         tree.link(ME, b"/nfs/a", ("object", fd), ("scratch", fd), set())
         try:
