@@ -30,6 +30,7 @@ NO_JOB = "none"
 MOUNTS_VARIABLE = "_SWARMCACHE_MOUNTS"
 # In the environment of a job of ``run``: its directory of links (see ``surroundings.py``).
 DATA_VARIABLE = "_SWARMCACHE_DATA"
+COPIES_BACK_VARIABLE = "_SWARMCACHE_COPIES_BACK"  # set if the job may write to an input's original
 # Names the working directory of an HTCondor job, which is removed with the job.
 SANDBOX_VARIABLE = "_CONDOR_SCRATCH_DIR"
 CONFIG_FILE_MAX_BYTES = 1 << 20

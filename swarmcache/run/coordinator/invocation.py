@@ -64,9 +64,11 @@ def invocation(
         job_environ[DATA_VARIABLE] = os.fsdecode(directory)
     # A node with neither links nor a cache may lack the programs that the wrappers start.
     has_wrappers = bool(directory) or BINDS_VARIABLE in own
-    if directory and may_copy_back:
+    if directory and (may_copy_back or MOUNTS_VARIABLE in own):
         has_mounts = any(given.kind is Kind.MOUNT for given in inputs)
-        job_environ |= copy_tool_variables(job_environ, has_mounts=has_mounts)
+        job_environ |= copy_tool_variables(
+            job_environ, copies_back=may_copy_back, has_mounts=has_mounts
+        )
     if has_wrappers:
         job_environ |= wrapper_variables(job_environ)
 

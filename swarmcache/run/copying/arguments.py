@@ -6,7 +6,8 @@ no optional values. Here it is enough to know which options take the next word.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 
@@ -17,57 +18,92 @@ class BadArguments(Exception):
 class Syntax(NamedTuple):
     """``with_value``: the options that need a value, such as ``-t`` and ``--suffix``.
 
-    ``flags``: if long options may be abbreviated, all the other ones.
+    ``flags``: if long options may be abbreviated, all the other ones. ``asks``: tells whether any
+    other long option takes the next word, which would otherwise count as an operand.
     """
 
     with_value: Collection[str]
     flags: Collection[str] = ()
+    asks: Callable[[str], bool] = lambda _: False
 
 
-class Arguments(NamedTuple):
-    """The options in their order, each with its value or None, and the operands."""
+@dataclass
+class Option:
+    """``position``: that of the word in which the option ends."""
 
-    options: list[tuple[str, str | None]]
-    operands: list[str]
+    name: str
+    value: str | None
+    position: int
+
+    def words(self) -> list[str]:
+        if self.value is None:
+            return [self.name]
+        return [f"{self.name}={self.value}"] if self.name[1] == "-" else [self.name, self.value]
+
+
+@dataclass
+class Arguments:
+    """The words of a call, and the options and operands among them. An edit changes both."""
+
+    words: list[str]
+    options: list[Option] = field(default_factory=list)
+    operand_positions: list[int] = field(default_factory=list)
+
+    @property
+    def operands(self) -> list[str]:
+        return [self.words[position] for position in self.operand_positions]
 
     def has(self, *names: str) -> bool:
         return bool(self.last_of(*names))
 
     def last_of(self, *names: str) -> str:
         """The one of these options that comes last, and so counts; empty if there is none."""
-        return next((name for name, _ in reversed(self.options) if name in names), "")
+        return next((each.name for each in reversed(self.options) if each.name in names), "")
 
     def value_of(self, *names: str) -> str:
-        return next((value or "" for name, value in reversed(self.options) if name in names), "")
+        return next((each.value or "" for each in reversed(self.options) if each.name in names), "")
 
-    def words(self) -> list[str]:
-        """Arguments with the same meaning."""
-        words = []
-        for name, value in self.options:
-            if value is None:
-                words.append(name)
-            else:
-                words += [f"{name}={value}"] if name.startswith("--") else [name, value]
-        return [*words, "--", *self.operands]
+    def replace_end(self, option: Option, old: str, new: str) -> None:
+        """Replace the text with which the value of an option ends."""
+        assert option.value is not None and option.value.endswith(old)
+        option.value = option.value.removesuffix(old) + new
+        self.words[option.position] = self.words[option.position].removesuffix(old) + new
+
+    def replace_last_operand(self, new: str) -> None:
+        self.words[self.operand_positions[-1]] = new
+
+    def words_with(self, *flags: str) -> list[str]:
+        """The words with further flags, which come after all options and so override them."""
+        end = self.options[-1].position + 1 if self.options else 0
+        return [*self.words[:end], *flags, *self.words[end:]]
 
 
-def parse(words: Sequence[str], syntax: Syntax) -> Arguments:
-    """Raises BadArguments."""
-    arguments, rest = Arguments([], []), iter(words)
-    for word in rest:
+def parse(words: list[str], syntax: Syntax) -> Arguments:
+    """The result keeps ``words`` itself, and not a copy. Raises BadArguments."""
+    arguments, position = Arguments(words), 0
+    while position < len(words):
+        word = words[position]
         if word == "--":
-            arguments.operands.extend(rest)
-        elif word.startswith("--"):
-            arguments.options.append(_long_option(word, rest, syntax))
-        elif word.startswith("-") and word != "-":
-            arguments.options.extend(_short_options(word, rest, syntax))
+            arguments.operand_positions += range(position + 1, len(words))
+            break
+        if not _is_option(word):
+            arguments.operand_positions.append(position)
         else:
-            arguments.operands.append(word)
+            if word.startswith("--"):
+                arguments.options.append(_long_option(words, position, syntax))
+            else:
+                arguments.options += _short_options(words, position, syntax)
+            position = arguments.options[-1].position
+        position += 1
     return arguments
 
 
-def _long_option(word: str, rest: Iterator[str], syntax: Syntax) -> tuple[str, str | None]:
-    name, has_value, value = word.partition("=")
+def _is_option(word: str) -> bool:
+    return word.startswith("-") and word != "-"
+
+
+def _long_option(words: Sequence[str], position: int, syntax: Syntax) -> Option:
+    name, has_value, value = words[position].partition("=")
     known = (*syntax.with_value, *syntax.flags)
     if syntax.flags and name not in known:
         matches = [each for each in known if each.startswith(name)]
@@ -76,23 +112,23 @@ def _long_option(word: str, rest: Iterator[str], syntax: Syntax) -> tuple[str, s
         name = matches[0] if matches else name
 
     if has_value:
-        return name, value
-    return name, _next_word(rest) if name in syntax.with_value else None
+        return Option(name, value, position)
+    precedes_operand = position + 1 < len(words) and not _is_option(words[position + 1])
+    if name in syntax.with_value or (precedes_operand and syntax.asks(name)):
+        return _with_next_word(name, words, position)
+    return Option(name, None, position)
 
 
-def _short_options(
-    word: str, rest: Iterator[str], syntax: Syntax
-) -> Iterator[tuple[str, str | None]]:
-    for end, letter in enumerate(word[1:], 2):
-        name = f"-{letter}"
+def _short_options(words: Sequence[str], position: int, syntax: Syntax) -> Iterator[Option]:
+    for end, letter in enumerate(words[position][1:], 2):
+        name, rest = f"-{letter}", words[position][end:]
         if name in syntax.with_value:
-            yield name, word[end:] or _next_word(rest)
+            yield Option(name, rest, position) if rest else _with_next_word(name, words, position)
             return
-        yield name, None
+        yield Option(name, None, position)
 
 
-def _next_word(rest: Iterator[str]) -> str:
-    word = next(rest, None)
-    if word is None:
+def _with_next_word(name: str, words: Sequence[str], position: int) -> Option:
+    if position + 1 == len(words):
         raise BadArguments
-    return word
+    return Option(name, words[position + 1], position + 1)

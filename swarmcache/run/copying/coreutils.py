@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -36,7 +36,7 @@ _KEEPING_LINKS = ("-P", "--no-dereference", "-d", "-a", "--archive")
 _FOLLOWING_LINKS = ("-L", "--dereference")
 
 
-def plan(tool: str, words: Sequence[str], environ: Mapping[str, str], writes: Writes) -> None:
+def plan(tool: str, words: list[str], environ: Mapping[str, str], writes: Writes) -> None:
     """Add the call to ``writes``. Raises BadArguments."""
     arguments = parse(words, _SYNTAX[tool])
     if arguments.has(*_WITHOUT_DATA):

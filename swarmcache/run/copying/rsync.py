@@ -16,57 +16,46 @@ from typing import IO
 
 from swarmcache.engine.wire.deliveries import Manner
 from swarmcache.run.copying import stand_ins
-from swarmcache.run.copying.arguments import Arguments, Syntax, parse
+from swarmcache.run.copying.arguments import Arguments
+from swarmcache.run.copying.rsync_words import is_remote, is_renamed, lists_of, resolved
 from swarmcache.run.copying.stand_ins import Change
-from swarmcache.system.job_mounts import own_directory
+from swarmcache.system.job_mounts import has_mounts_below, own_directory
 from swarmcache.values.locations import DATA_VARIABLE
 from swarmcache.writeback.modes import Modes
 from swarmcache.writeback.releases import Writes, real_name
 
-_WITH_VALUE = (
-    *("-B", "-e", "-f", "-M", "-T", "-@", "--info", "--debug", "--stderr", "--backup-dir"),
-    *("--suffix", "--chmod", "--checksum-choice", "--cc", "--block-size", "--rsh", "--rsync-path"),
-    *("--max-delete", "--max-size", "--min-size", "--max-alloc", "--partial-dir", "--usermap"),
-    *("--groupmap", "--chown", "--timeout", "--contimeout", "--modify-window", "--temp-dir"),
-    *("--compare-dest", "--copy-dest", "--link-dest", "--compress-choice", "--zc"),
-    *("--compress-level", "--zl", "--compress-threads", "--zt", "--skip-compress", "--filter"),
-    *("--exclude", "--exclude-from", "--include", "--include-from", "--files-from", "--copy-as"),
-    *("--address", "--port", "--sockopts", "--outbuf", "--remote-option", "--out-format"),
-    *("--log-format", "--log-file", "--log-file-format", "--password-file", "--early-input"),
-    *("--bwlimit", "--stop-after", "--stop-at", "--write-batch", "--only-write-batch"),
-    *("--read-batch", "--protocol", "--iconv", "--checksum-seed"),
-)
 _WRITING_NOTHING = (
     *("-n", "--dry-run", "--list-only", "--only-write-batch", "--read-batch", "--server"),
     *("--daemon",),
 )
-# These would silence the dry run, or make it leave traces.
+# These would silence the dry run, make it leave traces, or stop it at a missing directory.
 _NOT_FOR_DRY_RUN = (
     *("-q", "--quiet", "--info", "--log-file", "--write-batch", "--msgs2stderr", "--stderr"),
+    *("-T", "--temp-dir"),
 )
-_LISTS = ("--files-from", "--exclude-from", "--include-from")
 _IN_PLACE = ("--inplace", "--append", "--append-verify")
-_DESCRIPTOR = re.compile(r"-|/dev/stdin|/(?:dev|proc/self)/fd/(\d+)")
-_MERGE_RULE = re.compile(r"(?:merge|\.)[^ _]*[ _](.+)")
-_CHANGE = re.compile(rb"^//(.{9,12}?)//(.*)$", re.MULTILINE)
+_DESCRIPTOR = re.compile(rf"-|/dev/stdin|/(?:dev|proc/self|proc/{os.getpid()})/fd/(\d+)")
+# The code of an unchanged entry is a dot, its type and blanks.
+_CHANGE = re.compile(rb"^//(?!\.. +//)(.{9,12}?)//(.*)$", re.MULTILINE)
+_NOWHERE = "/.swarmcache-nowhere"
 _ESCAPE = re.compile(rb"\\#([0-3][0-7]{2})")
 # ``run`` may have saved results in the directory that the job mirrors onto.
 _PROTECT_SAVED = "--filter=P swarmcache-saved-*/"
 
 
-def plan(real: str, words: list[str], environ: Mapping[str, str], writes: Writes) -> list[str]:
-    """Add the call to ``writes``, and return the arguments for rsync. Raises BadArguments."""
-    arguments = parse(words, Syntax(_WITH_VALUE))
-    is_remote = any(":" in operand.partition("/")[0] for operand in arguments.operands)
-    if is_remote or len(arguments.operands) < 2 or arguments.has(*_WRITING_NOTHING):
-        return words
+def plan(real: str, arguments: Arguments, environ: Mapping[str, str], writes: Writes) -> list[str]:
+    """Add the call to ``writes``, and return the words for rsync."""
+    operands = arguments.operands
+    if any(map(is_remote, operands)) or len(operands) < 2 or arguments.has(*_WRITING_NOTHING):
+        return arguments.words
 
     leaves_groups = _cannot_set_groups(arguments)
-    if leaves_groups:
-        arguments.options.append(("--no-group", None))
-        words = arguments.words()
+    overriding = ["--no-group"] if leaves_groups else []
+    output = b""
+    if _make_lists_repeatable(arguments, environ):
+        output = _dry_run(real, arguments, overriding, environ)
 
-    changes = list(_changes(arguments, _dry_run(real, arguments, environ)))
+    changes = list(_changes(arguments, output))
     with closing(Modes()) as modes:
         spared = stand_ins.spare_originals(changes, modes)
     for change in spared.wanted:
@@ -74,7 +63,7 @@ def plan(real: str, words: list[str], environ: Mapping[str, str], writes: Writes
     if leaves_groups:
         _pass_groups_on(spared.wanted, writes)
 
-    deletes = any(name.startswith("--del") for name, _ in arguments.options)
+    deletes = any(option.name.startswith("--del") for option in arguments.options)
     added = [_PROTECT_SAVED] if deletes else []
     if spared.hidden:
         end = b"\0" if arguments.has("-0", "--from0") else b"\n"
@@ -84,7 +73,7 @@ def plan(real: str, words: list[str], environ: Mapping[str, str], writes: Writes
     if spared.directories and not arguments.has("--files-from"):
         skeleton = stand_ins.make_skeleton(spared.directories, environ.get(DATA_VARIABLE))
         added += _sources_in(skeleton, arguments)
-    return [*added, *words]
+    return [*added, *arguments.words_with(*overriding)]
 
 
 def _cannot_set_groups(arguments: Arguments) -> bool:
@@ -139,6 +128,8 @@ def _add(change: Change, arguments: Arguments, writes: Writes) -> None:
     keeps_links = arguments.has("-l", "--links", "-a", "--archive") and change.is_link
     source = change.source if keeps_links else os.path.realpath(change.source)
     manner = Manner.IN_PLACE if arguments.has(*_IN_PLACE) else Manner.REPLACING
+    if os.path.isdir(change.destination) and has_mounts_below(change.destination):
+        manner = Manner.WITH_DIRECTORY
     writes.add(source, change.destination, manner)
 
 
@@ -151,21 +142,21 @@ def _backup_of(change: Change, arguments: Arguments) -> bytes:
     return real_name(os.path.join(top, directory, change.name + suffix))
 
 
-def _dry_run(real: str, arguments: Arguments, environ: Mapping[str, str]) -> bytes:
-    """The itemized changes. Nothing if the dry run would use up a list in a named pipe."""
-    descriptors = []
-    for path in _lists_of(arguments):
-        if match := _DESCRIPTOR.fullmatch(path):
-            descriptors.append(int(match[1] or 0))
-        elif Path(path).is_fifo():
-            return b""
-    offsets = {fd: _make_seekable(fd, environ) for fd in descriptors}
+def _dry_run(
+    real: str, arguments: Arguments, overriding: Sequence[str], environ: Mapping[str, str]
+) -> bytes:
+    """The itemized entries, with the unchanged ones. Those include what ``--link-dest`` links."""
+    *sources, target = arguments.operands
+    if not os.path.isdir(os.path.dirname(target.rstrip("/")) or "."):
+        # rsync would stop before it lists anything, but a mount may have refused that directory.
+        target = _NOWHERE + "/" * target.endswith("/")
 
-    options = [option for option in arguments.options if option[0] not in _NOT_FOR_DRY_RUN]
-    options += [("--dry-run", None), ("--out-format", "//%i//%n")]
-    output = subprocess.run(
-        [real, *arguments._replace(options=options).words()],
-        stdin=None if 0 in offsets else subprocess.DEVNULL,
+    options = (each for each in arguments.options if each.name not in _NOT_FOR_DRY_RUN)
+    words = [word for option in options for word in option.words()]
+    words += [*overriding, "--dry-run", "-ii", "--out-format=//%i//%n", "--", *sources, target]
+    return subprocess.run(
+        [real, *words],
+        stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         env=environ,
@@ -173,41 +164,36 @@ def _dry_run(real: str, arguments: Arguments, environ: Mapping[str, str]) -> byt
         check=False,
     ).stdout
 
-    for fd, offset in offsets.items():
-        os.lseek(fd, offset, os.SEEK_SET)
-    return output
 
+def _make_lists_repeatable(arguments: Arguments, environ: Mapping[str, str]) -> bool:
+    """Replace each list that a dry run would use up by a file with its content.
 
-def _lists_of(arguments: Arguments) -> Iterator[str]:
-    """The files from which rsync reads names or rules."""
-    for name, value in arguments.options:
-        if name in _LISTS and value:
-            yield value
-        elif name in ("-f", "--filter") and (merge := _MERGE_RULE.fullmatch(value or "")):
-            yield merge[1]
+    False if one is behind a stranger's link, which only rsync itself may decide to follow.
+    """
+    for option, path in lists_of(arguments):
+        descriptor = _DESCRIPTOR.fullmatch(path)
+        if not (descriptor or Path(path).is_fifo()):
+            continue
+        if not descriptor and resolved(path) is None:
+            return False
 
-
-def _make_seekable(fd: int, environ: Mapping[str, str]) -> int:
-    """Replace a pipe by a file with its content, and return the descriptor's offset."""
-    if not stat.S_ISREG(os.fstat(fd).st_mode):
-        with open(fd, "rb", closefd=False) as pipe, _temporary_file(environ) as file:
+        source = int(descriptor[1] or 0) if descriptor else path
+        with _temporary_file(environ) as file, open(source, "rb", closefd=not descriptor) as pipe:
             shutil.copyfileobj(pipe, file)
-            file.seek(0)
-            os.dup2(file.fileno(), fd)
-    return os.lseek(fd, 0, os.SEEK_CUR)
+        arguments.replace_end(option, path, file.name)
+    return True
 
 
 def _temporary_file(environ: Mapping[str, str]) -> IO[bytes]:
     """A file in the job's directory of links, which is removed when the job ends."""
-    directory = environ.get(DATA_VARIABLE)
+    directory = os.path.realpath(environ.get(DATA_VARIABLE) or tempfile.gettempdir())
     return tempfile.NamedTemporaryFile(prefix=".swarmcache-", dir=directory, delete=False)
 
 
 def _changes(arguments: Arguments, output: bytes) -> Iterator[Change]:
     *sources, target = map(os.fsencode, arguments.operands)
     tops = _Tops([_split(source, arguments) for source in sources])
-    is_one_file = len(sources) == 1 and not os.path.isdir(sources[0])
-    is_renamed = is_one_file and not (target.endswith(b"/") or os.path.isdir(target))
+    has_new_name = is_renamed(arguments)
     real_directory = cache(os.path.realpath)
 
     def real(top: bytes, name: bytes) -> bytes:
@@ -218,7 +204,7 @@ def _changes(arguments: Arguments, output: bytes) -> Iterator[Change]:
         # With -R, rsync prints the leading slash of an absolute source.
         name = _ESCAPE.sub(lambda match: bytes([int(match[1], 8)]), escaped).strip(b"/") or b"."
         source = real(tops.of(name), name)
-        yield Change(items, name, source, real_name(target) if is_renamed else real(target, name))
+        yield Change(items, name, source, real_name(target) if has_new_name else real(target, name))
 
 
 class _Tops:

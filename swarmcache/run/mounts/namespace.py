@@ -18,6 +18,7 @@ import resource
 import select
 import shutil
 import signal
+import socket
 import subprocess
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
@@ -26,8 +27,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmcache.run import system_calls
+from swarmcache.run.copying import link_owners
 from swarmcache.run.logic.name_watch import Cover
-from swarmcache.run.processes import become_idle, fork_child
+from swarmcache.run.processes import become_idle, fork_child, ignore_job_signals
 from swarmcache.run.task.full_paths import wrapped_paths
 from swarmcache.system.files.stale_names import STALE_NAME_TYPES
 from swarmcache.system.job_mounts import RECORD, namespace_of, read_points
@@ -122,6 +124,10 @@ def create(directory: str, stack: ExitStack) -> str:
     except OSError as error:
         return f"cannot write to {directory}: {error.strerror}"
 
+    if os.geteuid() != 0:  # root sees all owners
+        with suppress(OSError):  # rsync then says which link it refuses
+            _answer_for_owners(directory, stack)
+
     settings = _included_ssh_settings()
     if settings:
         with suppress(OSError):  # ssh then says what is wrong
@@ -179,6 +185,20 @@ def _start_holder(stack: ExitStack, directory: bytes = b"") -> int:
 
     holder, _ = _fork(hold, stack, None)
     return holder
+
+
+def _answer_for_owners(directory: str, stack: ExitStack) -> None:
+    """Start the process of ``link_owners.py``, which ends with ``stack``. Raises OSError."""
+
+    def answer() -> None:
+        ignore_job_signals()
+        link_owners.answer_forever(questions)
+
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as questions:
+        questions.bind(f"{directory}/{link_owners.SOCKET}")
+        child = fork_child(answer)
+    stack.callback(os.waitpid, child, 0)
+    stack.callback(os.kill, child, signal.SIGKILL)
 
 
 def _enter_hidden_mount(point: bytes) -> None:

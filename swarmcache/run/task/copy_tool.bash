@@ -1,5 +1,6 @@
 # The wrapper of cp, mv, ln and rsync. It becomes the real tool, by way of ../copying/main.py if the
-# call may meet a mount or leave a copy. Most calls do neither, so builtins decide that.
+# call may meet a mount or leave a copy. Most calls do neither, so builtins decide that. In a user
+# namespace rsync always takes that way, which resolves the links of root.
 # full_paths.py sets the variables "real" and "here" for a wrapper that is mounted over the tool.
 set +o posix +eux
 # Patterns are faster in the C locale. The tool does not get a variable that it did not have.
@@ -162,11 +163,16 @@ swarmcache_rsync_needs_dry_run() {
     return 1
 }
 
-if [[ $swarmcache_tool == rsync ]]; then
-    [[ ${_SWARMCACHE_DATA-}$swarmcache_records ]] && swarmcache_rsync_needs_dry_run "$@"
-else
-    [[ $swarmcache_records ]] && swarmcache_coreutils_may_meet_mount "$@"
-fi && [[ -x ${_SWARMCACHE_PYTHON-} ]] &&
+swarmcache_work=
+if [[ $swarmcache_tool != rsync ]]; then
+    [[ $swarmcache_records ]] && swarmcache_coreutils_may_meet_mount "$@" && swarmcache_work=announce
+elif [[ ${_SWARMCACHE_COPIES_BACK-} && ${_SWARMCACHE_DATA-}$swarmcache_records ]] &&
+    swarmcache_rsync_needs_dry_run "$@"; then
+    swarmcache_work=announce
+elif [[ $swarmcache_records && $EUID != 0 ]]; then
+    swarmcache_work=resolve
+fi
+[[ $swarmcache_work && -x ${_SWARMCACHE_PYTHON-} ]] &&
     exec "$swarmcache_here/swarmcache-task" "LD_LIBRARY_PATH=${_SWARMCACHE_LIBRARY_PATH-}" \
-        "$_SWARMCACHE_PYTHON" copy "$swarmcache_real" "$swarmcache_name" "$@"
+        "$_SWARMCACHE_PYTHON" copy $swarmcache_work "$swarmcache_real" "$swarmcache_name" "$@"
 exec -a "$swarmcache_name" "$swarmcache_real" "$@"

@@ -35,8 +35,8 @@ def main(arguments: list[str]) -> int:
             from swarmcache.run.task.srun import run_srun
 
             return run_srun(real_srun, srun_arguments)
-        case ["copy", real, name, *tool_arguments]:
-            return _run_copy_tool(real, name, tool_arguments)
+        case ["copy", work, real, name, *tool_arguments]:
+            return _run_copy_tool(real, name, tool_arguments, is_announced=work == "announce")
         case ["task", swarm, callers_program, *command]:
             return _run_task(swarm, callers_program, command)
         case ["command", swarm, *command]:
@@ -58,13 +58,14 @@ def _run_exec(command: list[str]) -> int:
     return become(command, shell_candidates(command[0], given.variables.get("PATH")), given)
 
 
-def _run_copy_tool(real: str, name: str, arguments: list[str]) -> int:
+def _run_copy_tool(real: str, name: str, arguments: list[str], *, is_announced: bool) -> int:
     """Become ``cp``, ``mv``, ``ln`` or ``rsync``, whatever happens to its preparation."""
     given = take_given()
     try:
         from swarmcache.run.copying.main import prepare
 
-        arguments = prepare(os.path.basename(name), real, arguments, given.variables)
+        tool = os.path.basename(name)
+        prepare(tool, real, arguments, given.variables, is_announced=is_announced)
     except Exception as error:
         report(f"{name} runs unprepared, and may fail at mounted files: {error!r}")
     return become([name, *arguments], [real], given)

@@ -10,15 +10,16 @@ import os
 
 from swarmcache.run import system_calls
 from swarmcache.run.task.interpreter import interpreter_variables
-from swarmcache.values.locations import DATA_VARIABLE, MOUNTS_VARIABLE
+from swarmcache.system.linux import O_PATH
+from swarmcache.values.locations import COPIES_BACK_VARIABLE, DATA_VARIABLE, MOUNTS_VARIABLE
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-_WRAPPERS = os.path.join(os.path.dirname(__file__), "copy")
+_HERE = os.path.dirname(__file__)
 _DIRECTORY = ".swarmcache-tools"  # see copy_tool.bash
-_TOOLS = ("cp", "mv", "ln", "rsync")
+_TOOLS = {"cp": "copy", "mv": "copy", "ln": "copy", "rsync": "rsync"}  # with their wrappers' places
 _RESETTING_PATH = (b"sh -l", b"sh --login", b"/etc/profile\n", b"PATH=/usr/bin", b"PATH=/bin")
 _SCRIPT_MAX_BYTES = 1 << 20
 _WORDS_MAX = 8  # a script comes early in a command, and the later words may be data
@@ -27,14 +28,15 @@ _WORDS_MAX = 8  # a script comes early in a command, and the later words may be 
 def wrap_those_named(command: Sequence[str], records: str, environ: Mapping[str, str]) -> None:
     """Call it in the namespace, before ``exec`` takes the right to mount. Raises OSError."""
     search_path = environ.get("PATH", "").split(os.pathsep)
-    if _WRAPPERS not in search_path:  # the job can write to no original
+    tools = [tool for tool, place in _TOOLS.items() if f"{_HERE}/{place}" in search_path]
+    if not tools:
         return
 
     in_path = (f"{directory}/{command[0]}" for directory in search_path if "/" not in command[0])
     scripts = [next(filter(os.path.isfile, in_path), ""), *command[:_WORDS_MAX]]
     text = b" ".join([*map(os.fsencode, command), *map(_text_of, scripts), b""])
     resets_path = any(words in text for words in _RESETTING_PATH)
-    for tool in _TOOLS:
+    for tool in tools:
         if resets_path or any(
             b"/bin/%s%c" % (tool.encode(), end) in text for end in b" \t\n\"';})"
         ):
@@ -48,9 +50,9 @@ def wrapped_paths(records: str) -> list[bytes]:
 
 
 def _paths_of(tool: str) -> set[str]:
-    """The system's files of a tool. A link would lead to one program for many, such as BusyBox."""
+    """The system's names of a tool. Each may be a symbolic link, as on Ubuntu or with BusyBox."""
     paths = {os.path.realpath(f"{top}/bin") + f"/{tool}" for top in ("", "/usr")}
-    return {path for path in paths if os.path.isfile(path) and not os.path.islink(path)}
+    return {path for path in paths if os.path.isfile(path)}
 
 
 def _text_of(path: str) -> bytes:
@@ -85,17 +87,24 @@ def _mount_wrapper(tool: str, real: str, environ: Mapping[str, str]) -> None:
     if not paths:
         return
 
-    here = os.path.dirname(__file__)
+    here = quote(_HERE)
     # The wrapper has the job's variables itself, so that it also works after ``env -i``.
-    names = (MOUNTS_VARIABLE, DATA_VARIABLE, *interpreter_variables())
+    names = (MOUNTS_VARIABLE, DATA_VARIABLE, COPIES_BACK_VARIABLE, *interpreter_variables())
     own = {name: environ[name] for name in names if name in environ}
     with open(os.open(f"{real}.wrapper", os.O_WRONLY | os.O_CREAT, 0o755), "w") as file:
-        file.write(f"#!/bin/bash -p\nswarmcache_real={quote(real)} swarmcache_here={quote(here)}\n")
+        file.write(f"#!/bin/bash -p\nswarmcache_real={quote(real)} swarmcache_here={here}\n")
         file.writelines(f"export {name}={quote(value)}\n" for name, value in own.items())
-        file.write(f". {quote(here)}/copy_tool.bash\n")
+        file.write(f". {here}/copy_tool.bash\n")
 
-    os.close(os.open(real, os.O_WRONLY | os.O_CREAT))
-    system_calls.bind(os.fsencode(min(paths)), os.fsencode(real))
+    if (program := os.path.realpath(min(paths))) in paths:
+        os.close(os.open(real, os.O_WRONLY | os.O_CREAT))
+        system_calls.bind(os.fsencode(program), os.fsencode(real))
+    else:  # it stays in view, and may look for its libraries beside itself
+        os.symlink(program, real)
+
     for path in map(os.fsencode, paths):
-        system_calls.bind(os.fsencode(f"{real}.wrapper"), path)
+        # The mount covers a link itself, whose target may be one program for many tools.
+        name_fd = os.open(path, O_PATH | os.O_NOFOLLOW)
+        system_calls.bind(os.fsencode(f"{real}.wrapper"), b"/proc/self/fd/%d" % name_fd)
+        os.close(name_fd)
         system_calls.make_read_only(path)

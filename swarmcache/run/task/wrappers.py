@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Mapping
 
 from swarmcache.run.task.interpreter import interpreter_variables
+from swarmcache.values.locations import COPIES_BACK_VARIABLE
 
 BINDS_VARIABLE = "_SWARMCACHE_BINDS"  # what ``run`` adds to containers: SOURCE:DESTINATION,...
 # The words that make a command enter the job's namespace; see ``coordinator/ranks.py``.
@@ -35,14 +36,21 @@ def wrapper_variables(environ: Mapping[str, str]) -> dict[str, str]:
     return {**variables, "PATH": search_path}
 
 
-def copy_tool_variables(environ: Mapping[str, str], *, has_mounts: bool) -> dict[str, str]:
-    """The variables with which a job uses the wrappers of rsync and, with mounts, of coreutils."""
+def copy_tool_variables(
+    environ: Mapping[str, str], *, copies_back: bool, has_mounts: bool
+) -> dict[str, str]:
+    """The variables with which a job uses the wrappers of rsync and, if needed, of coreutils.
+
+    ``copies_back``: the job may be able to write to the original of an input.
+    """
     search_path = environ["PATH"]
     if shutil.which("rsync", path=search_path):
         search_path = _with_first("rsync", search_path)
-    if has_mounts and shutil.which("cp", path=search_path):
+    if copies_back and has_mounts and shutil.which("cp", path=search_path):
         search_path = _with_first("copy", search_path)
-    return {**interpreter_variables(), "PATH": search_path}
+
+    variables = {**interpreter_variables(), "PATH": search_path}
+    return variables | ({COPIES_BACK_VARIABLE: "1"} if copies_back else {})
 
 
 def hook_command(script: str) -> list[str]:

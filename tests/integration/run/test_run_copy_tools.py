@@ -1,6 +1,7 @@
 """`cp`, `mv` and `rsync` under `run`. ``generated_jobs/by_hand.py`` varies the calls."""
 
 import os
+import shutil
 import struct
 import subprocess
 import tempfile
@@ -44,12 +45,12 @@ def permanent(tmp_path_factory):
         yield local.start_daemon().socket
 
 
-def job(nfs, script, *options, socket="/no/daemon", run=True, **identity):
+def job(nfs, script, *options, socket="/no/daemon", run=True, before=(), **identity):
     home = nfs.parent / "home"
     environ = {"PATH": f"{SWARMCACHE.parent}:{os.defpath}", "N": str(nfs), "HOME": str(home)}
     environ |= {"SWARMCACHE_SOCKET": str(socket), "SWARMCACHE_RUN__CACHE_DIR": f"{nfs.parent}"}
     words = [SWARMCACHE, "run", *(options or [f"--mount={nfs}"])] if run else []
-    words += ["bash", "-c", f"{IS_MOUNTED}\n{script}"]
+    words = [*before, *words, "bash", "-c", f"{IS_MOUNTED}\n{script}"]
     return subprocess.run(
         words, env=environ, cwd=home, capture_output=True, text=True, check=False, **identity
     )
@@ -198,6 +199,41 @@ def test_rsync_gets_the_rules_that_it_reads_from_a_pipe(nfs):
 
 
 @needs_rsync
+@pytest.mark.parametrize(
+    "call",
+    [
+        "rsync -a w/ $N --time-limit 5",
+        "rsync -aI --max-size 1M w/a $N/a",
+        "cp -a w earlier; rsync -a --link-dest ~/earlier w/ $N",
+        "mkfifo list; echo a >list & rsync -a --files-from list w $N",
+        "POSIXLY_CORRECT=1 rsync -a -- w/a $N",
+    ],
+)
+def test_rsync_delivers_whatever_its_options(nfs, call):
+    done = job(nfs, f"mkdir w; cp new w/a; {call}")
+
+    assert (done.returncode, (nfs / "a").read_text()) == (0, "new\n"), done.stderr
+
+
+@needs_rsync
+@pytest.mark.parametrize(
+    "call",
+    [
+        "cp -a w earlier; rsync -a --link-dest=$HOME/earlier w/ $N/many",
+        "mkdir -p $N/many/x/y; rsync w/sub $N/many/x/y/sub",
+        "mkdir -p $N/many/x/y; rsync -r w/ $N/many/x/y/",
+        "rsync -a --force w/ $N",
+    ],
+)
+def test_what_a_mount_refuses_to_rsync_is_saved(nfs, call):
+    crowd(nfs / "many")
+
+    done = job(nfs, f"mkdir w; mv new w/sub; {call}; rm -rf w earlier")
+
+    assert (done.returncode, saved(nfs)) == (4, {"sub": "new\n"}), done.stderr
+
+
+@needs_rsync
 def test_rsync_out_of_a_copy_obeys_its_options_for_modes(nfs):
     job(nfs, 'rsync -a --chmod=F664 "$D/" $N', f"--data=D={nfs}")
 
@@ -336,7 +372,25 @@ def test_a_tool_works_however_the_script_finds_it(nfs, script):
     assert (nfs / "a").read_text() == "new\n", done.stderr
 
 
-def test_a_job_that_can_write_to_no_original_gets_no_wrappers(nfs, monkeypatch):
+@pytest.mark.box
+@pytest.mark.parametrize("layout", ["a program for each", "one program for all"])
+def test_a_full_path_is_wrapped_where_it_is_a_symbolic_link(nfs, layout):
+    layer = nfs.parent / "layer"
+    layer.mkdir()
+    (layer / "tools").write_text('#!/bin/sh\nexec "/usr/bin/gnu${0##*/}" "$@"\n')
+    (layer / "tools").chmod(0o755)
+    for tool in ("cp", "mv", "cat"):
+        shutil.copy(f"/usr/bin/{tool}", layer / f"gnu{tool}")
+        (layer / tool).symlink_to(f"gnu{tool}" if layout == "a program for each" else "tools")
+    mount = f'mount -t overlay -o lowerdir={layer}:/usr/bin bin /usr/bin && exec "$@"'
+    script = "/bin/cp new $N/a && /usr/bin/mv new $N/b && /bin/cat $N/a $N/b"
+
+    done = job(nfs, script, before=["unshare", "-m", "sh", "-c", mount, "sh"])
+
+    assert (done.returncode, done.stdout) == (0, "new\nnew\n"), done.stderr
+
+
+def test_a_job_that_can_write_to_no_original_copies_nothing_back(nfs, monkeypatch):
     given = Input(Kind.MOUNT, bytes(nfs))
     writable = set()
     monkeypatch.setattr(os, "access", lambda path, _: Path(os.fsdecode(path)) in writable)

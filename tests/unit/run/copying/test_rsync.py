@@ -39,7 +39,7 @@ def top(tmp_path, monkeypatch):
 
 def changes_of(words):
     arguments = parse(words, Syntax(()))
-    output = rsync._dry_run(installed("rsync"), arguments, os.environ)
+    output = rsync._dry_run(installed("rsync"), arguments, [], os.environ)
     return list(rsync._changes(arguments, output))
 
 

@@ -1,0 +1,149 @@
+"""The command line of ``rsync``: its syntax, and its paths without the symbolic links of root.
+
+Since 3.5, rsync follows a link in its destination or in an option's path only if root or the user
+owns it. In a job's user namespace it cannot tell root from a stranger, so the wrapper follows
+root's links for it. A stranger's link stays in the path, and rsync refuses it as usual.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+
+from swarmcache.run.copying.arguments import Arguments, Option, Syntax, parse
+from swarmcache.run.copying.link_owners import belongs_to_root
+from swarmcache.system.linux import O_PATH
+
+_LISTS = ("--files-from", "--exclude-from", "--include-from")
+_FILES = (
+    *("--log-file", "--password-file", "--early-input"),
+    *("--read-batch", "--write-batch", "--only-write-batch"),
+)
+# The receiver uses these. A relative one counts from the destination.
+_DIRECTORIES = ("--backup-dir", "-T", "--temp-dir", "--link-dest", "--copy-dest", "--compare-dest")
+_PARTIAL_DIRECTORY = "--partial-dir"  # a relative one counts from each file
+# rsync is asked about the other long options. The values of these may begin with a dash.
+_WITH_VALUE = (
+    *(*_LISTS, *_FILES, *_DIRECTORIES, _PARTIAL_DIRECTORY, "-B", "-e", "-f", "-M", "-@"),
+    *("--filter", "--exclude", "--include", "--suffix", "--chmod", "--remote-option"),
+    *("--out-format", "--log-format", "--log-file-format"),
+)
+_MERGE_RULE = re.compile(r"(?:merge|\.)[^ _]*[ _](.+)")
+_LINKS_MAX = 40  # in one path, as in Linux
+
+
+def read(real: str, words: list[str], environ: Mapping[str, str]) -> Arguments:
+    """Split the words of a call. Raises BadArguments."""
+    return parse(words, Syntax(_WITH_VALUE, asks=partial(_takes_value, real, environ)))
+
+
+def _takes_value(real: str, environ: Mapping[str, str], option: str) -> bool:
+    """Ask rsync, which gains options with each release. It fails if ``--help`` is the value."""
+    return bool(
+        subprocess.run(
+            [os.path.abspath(real), option, "--help"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            cwd="/proc",  # where the option can create no file
+            env=environ,
+            check=False,
+        ).returncode
+    )
+
+
+def is_remote(operand: str) -> bool:
+    return ":" in operand.partition("/")[0]
+
+
+def is_renamed(arguments: Arguments) -> bool:
+    """Whether the destination is the new name of a single file, and not a directory for it."""
+    *sources, target = arguments.operands
+    is_one_file = len(sources) == 1 and not os.path.isdir(sources[0])
+    is_one_file &= not arguments.has("--files-from")
+    return is_one_file and not (target.endswith("/") or os.path.isdir(target))
+
+
+def lists_of(arguments: Arguments) -> Iterator[tuple[Option, str]]:
+    """The options that name a file of names or rules, each with that file's path."""
+    for option in arguments.options:
+        if option.name in _LISTS and option.value:
+            yield option, option.value
+        elif option.name in ("-f", "--filter") and (
+            merge := _MERGE_RULE.fullmatch(option.value or "")
+        ):
+            yield option, merge[1]
+
+
+def resolve_links(arguments: Arguments) -> None:
+    """Replace root's links in the paths whose links rsync checks. The sources stay as they are."""
+    if arguments.has("--server", "--daemon"):
+        return
+
+    files = [(each, each.value) for each in arguments.options if each.name in _FILES and each.value]
+    for option, path in [*lists_of(arguments), *files]:
+        if path != "-":
+            arguments.replace_end(option, path, resolved(path) or path)
+
+    has_destination = len(arguments.operands) > (0 if arguments.has("--read-batch") else 1)
+    if has_destination and not is_remote(arguments.operands[-1]):
+        _resolve_for_receiver(arguments)
+
+
+def _resolve_for_receiver(arguments: Arguments) -> None:
+    target = arguments.operands[-1]
+    for option in arguments.options:
+        if option.name in (*_DIRECTORIES, _PARTIAL_DIRECTORY) and (path := option.value):
+            is_from_target = option.name in _DIRECTORIES and not is_renamed(arguments)
+            if os.path.isabs(path) or is_from_target:
+                arguments.replace_end(option, path, resolved(path, target) or path)
+
+    # rsync replaces a destination that is a link to anything but a directory.
+    directory = target if os.path.isdir(target) else os.path.dirname(target.rstrip("/"))
+    if (real := resolved(directory)) not in (None, directory):
+        arguments.replace_last_operand(f"{real}{target.removeprefix(directory)}")
+
+
+def resolved(path: str, start: str = ".") -> str | None:
+    """A path to the same place without the links of root that rsync would refuse.
+
+    It is the path itself if that has none, and None if it has a stranger's link. What follows the
+    last replaced link stays as it is. ``start``: the directory from which a relative path counts.
+    """
+    passed = "/" if os.path.isabs(path) else os.path.realpath(start)
+    names, links = path.split("/"), 0
+    while names and links <= _LINKS_MAX:
+        entry = os.path.normpath(os.path.join(passed, names.pop(0)))
+        if not (os.path.islink(entry) and os.path.exists(entry)):
+            passed = entry
+            continue
+
+        target, is_followed_by_rsync = _read_trusted_link(entry)
+        if not target:
+            return None
+        names[:0], links = target.split("/"), links + 1
+        passed = "/" if os.path.isabs(target) else passed
+        if not is_followed_by_rsync:
+            path = f"{passed.rstrip('/')}/{'/'.join(names).lstrip('/')}"
+    return path
+
+
+def _read_trusted_link(path: str) -> tuple[str, bool]:
+    """The target of a link of root or the user, or else ""; and whether rsync sees that owner.
+
+    One descriptor gives both the owner and the target, since a stranger could swap the link.
+    """
+    with suppress(OSError):
+        fd = os.open(path, O_PATH | os.O_NOFOLLOW)
+        try:
+            status = os.fstat(fd)
+            is_seen = status.st_uid in (0, os.geteuid())
+            if stat.S_ISLNK(status.st_mode) and (is_seen or belongs_to_root(fd)):
+                return os.readlink("", dir_fd=fd), is_seen
+        finally:
+            os.close(fd)
+    return "", False
