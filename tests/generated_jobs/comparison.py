@@ -73,7 +73,8 @@ class Comparison:
         self._job, self._worlds = job, worlds
         self._history = History(job, worlds)
         self._ending = Ending(self._history, worlds)
-        self._server = Place(Way(SERVER, SERVER, ()), SERVER, f"{worlds.cached}/{SERVER}", False, 0)
+        self._server = Place(Way(SERVER, SERVER, ()), SERVER, f"{worlds.typed}/{SERVER}", False, 0)
+        self._real_server = f"{worlds.cached}/{SERVER}"
         self._places = {}
         self._number = 0
         self._result = Result()
@@ -185,11 +186,12 @@ class Comparison:
 
     def _has_mounts(self, path):
         points = self._worlds.command.call("mount_points")
-        points = [point for point in points if is_within(point, self._server.path)]
+        points = [point for point in points if is_within(point, self._real_server)]
+        path = path.replace(self._server.path, self._real_server)
         return any(is_within(point, path) or is_within(path, point) for point in points)
 
     def _is_original(self, path):
-        return is_within(self._worlds.command.call("real_path", path), self._server.path)
+        return is_within(self._worlds.command.call("real_path", path), self._real_server)
 
     def _disturb_daemon(self, action):
         if self._worlds.daemon is None:
@@ -210,12 +212,12 @@ class Comparison:
         plain = f"{self._worlds.plain}/{step.name}", f"{self._worlds.plain}/{place.directory}"
         cached = place.path_of(step.name), place.path_of(place.directory)
         expected = self._outcome(step, self._worlds.model, self._worlds.plain, *plain)
-        seen = self._outcome(step, self._worlds.command, self._worlds.cached, *cached)
+        seen = self._outcome(step, self._worlds.command, self._worlds.typed, *cached)
         self._judge(step, place, expected, seen)
 
     def _copy_back(self, step, place):
         """The originals must then have the modes and groups of the plain tree."""
-        originals, outsider = self._server.path_of(step.name), self._worlds.outsider
+        originals, outsider = f"{self._worlds.cached}/{step.name}", self._worlds.outsider
         names = outsider.call("copy_back", place.path_of(step.name), originals)
 
         expected = self._worlds.model.call("walk_with_rights", f"{self._worlds.plain}/{step.name}")
@@ -247,7 +249,7 @@ class Comparison:
         if " bytes: " not in found["content"]:
             return {"": found}
         result = f"{root}/result-{self._number}"
-        uses_swarmcache = step.action == "cp" and root == self._worlds.cached
+        uses_swarmcache = step.action == "cp" and root == self._worlds.typed
         kept = "mode,timestamps" if step.action == "cp" else "timestamps"  # as swarmcache's does
         program = ["swarmcache", "cp"] if uses_swarmcache else ["cp", f"--preserve={kept}"]
         code, _, _ = process.call("command", [*program, path, result])
@@ -305,7 +307,7 @@ class Comparison:
             self._allow(refusal)
             return False
 
-        in_copy = not is_within(real, self._server.path)
+        in_copy = not is_within(real, self._real_server)
         changes = [
             Change(self._number, kind, name, step.name, *self._state(name), place, in_copy)
             for kind, name in self._changed_names(step, action)

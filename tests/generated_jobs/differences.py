@@ -380,7 +380,8 @@ def _keeps_edited_file(difference, history):
 
 
 def _is_in_cache(place, history):
-    return not is_within(place.path, f"{history.cached}/{SERVER}")
+    roots = (history.cached, history.typed)
+    return not any(is_within(place.path, f"{root}/{SERVER}") for root in roots)
 
 
 def _may_be_copy(difference, history):

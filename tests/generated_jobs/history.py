@@ -50,6 +50,7 @@ class History:
     def __init__(self, job, worlds):
         self.job = job
         self.plain, self.cached = str(worlds.plain), str(worlds.cached)
+        self.typed = str(worlds.typed)
         self.changes = []
         self.requests = []
         self.originals = set()  # the places for which swarmcache has given the original path

@@ -31,6 +31,7 @@ USER_IDS = range(30_000, 50_000)
 SETTINGS = '[cache]\nmin_free = "1MiB"\n[gossip]\nrate_max = "off"\n'
 PREFIX = "generated-jobs-"
 FIRST_DISK = "/var/tmp"
+LINK = "scratch"
 # The one other file system on which an ordinary user can usually write.
 SECOND_DISK = "/dev/shm"
 # Gives two disks of any size the same room, so that the daemon uses them in turn.
@@ -159,6 +160,7 @@ class Node:
         self.interpreter = [str(PYTHON), "-IS", program]
         for file in self._directory.iterdir():
             file.chmod(0o644)
+        (self._directory / LINK).symlink_to(".")
 
     def __enter__(self):
         return self
@@ -178,6 +180,10 @@ class Node:
         if uid is not None:
             os.chown(directory, uid, uid)
         return directory
+
+    def through_link(self, path):
+        """Spell a path through a link, as a site's ``/scratch`` is. Under root, it is root's."""
+        return self._directory / LINK / path.relative_to(self._directory)
 
     def variables(self, home, socket):
         return NO_CERTIFICATES | {

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from tests.generated_jobs.by_hand import generate
-from tests.support.run.jobs import SWARMCACHE
+from tests.generated_jobs.trees import TEAM
 from tests.support.tools import installed
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
@@ -17,7 +17,8 @@ def contents(top):
     return {str(path.relative_to(top)): path.read_text() for path in files}
 
 
-def run_script(root, files, script, *, mounts):
+def run_script(node, files, script, *, mounts):
+    root = node.through_link(node.make_directory(node.uid))
     project, home, scratch = root / "project", root / "home", root / "scratch"
     for name, text in files.items():
         (project / name).parent.mkdir(parents=True, exist_ok=True)
@@ -27,21 +28,31 @@ def run_script(root, files, script, *, mounts):
     scratch.mkdir()
     (home / "job.sh").write_text(script)
 
-    run = [SWARMCACHE, "run", f"--cache-dir={root}/cache", f"--mount={project}"] if mounts else []
-    environ = {"PATH": f"{SWARMCACHE.parent}:{os.defpath}", "SWARMCACHE_SOCKET": "/no/daemon"}
-    environ |= {"HOME": str(home), "TMPDIR": str(scratch)}
-    words = [*run, "bash", "job.sh", project]
-    done = subprocess.run(words, env=environ, cwd=home, capture_output=True, text=True, check=False)
+    identity = {}
+    if node.uid is not None:
+        identity = {"user": node.uid, "group": node.uid, "extra_groups": [TEAM]}
+        subprocess.run(["chown", "-R", f"{node.uid}:{node.uid}", root], check=True)
+
+    run = [node.swarmcache, "run", f"--cache-dir={root}/cache", f"--mount={project}"]
+    done = subprocess.run(
+        [*(run if mounts else ()), "bash", "job.sh", project],
+        env=node.variables(home, "/no/daemon") | {"TMPDIR": str(scratch)},
+        cwd=home,
+        capture_output=True,
+        text=True,
+        check=False,
+        **identity,
+    )
     return done, contents(project), set(contents(home).values())
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_the_results_arrive_or_are_saved(tmp_path, seed):
+def test_the_results_arrive_or_are_saved(node, seed):
     installed("rsync")
     files, script = generate(seed)
-    _, expected, _ = run_script(tmp_path / "plain", files, script, mounts=False)
+    _, expected, _ = run_script(node, files, script, mounts=False)
 
-    done, found, saved = run_script(tmp_path / "cached", files, script, mounts=True)
+    done, found, saved = run_script(node, files, script, mounts=True)
 
     report = f"{script}\n{done.stderr}"
     assert done.returncode in (0, 4), report

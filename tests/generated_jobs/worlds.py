@@ -38,7 +38,8 @@ class Worlds:
     """The trees and processes of one job.
 
     There are three interpreters. ``model`` works on the tree below ``plain``. ``command`` is the
-    job, and works on that below ``cached``. ``outsider`` stands for the user's other processes.
+    job, and works on that below ``cached``, which it names ``typed``. ``outsider`` stands for the
+    user's other processes.
     """
 
     def __init__(self, node, job):
@@ -46,6 +47,7 @@ class Worlds:
         self.directory = node.make_directory(node.uid)
         self._processes = []
         self.plain, self.cached = self.directory / "plain", self.directory / "cached"
+        self.typed = node.through_link(self.cached)
         self.home = self.directory / "home"
         self.scratch = self.directory / "cache"  # for the cache of a daemon that `run` starts
         self.no_socket = self.directory / "no-daemon"
@@ -152,12 +154,12 @@ class Worlds:
     def _paths(self, way):
         paths = []
         for name in way.names:
-            path = self.cached / name
+            path = self.typed / name
             paths += sorted(path.parent.glob("*.txt")) if path.name == "*" else [path]
         return list(map(str, paths))
 
     def _run(self, inputs):
-        options = [word for way in inputs for word in ways.options_of(way, self.cached)]
+        options = [word for way in inputs for word in ways.options_of(way, self.typed)]
         if self.daemon is None:
             options += ["--interface=lo", f"--cache-dir={self.scratch}"]
         if self._job.daemon == "kept":

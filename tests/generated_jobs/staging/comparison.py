@@ -82,7 +82,7 @@ class Comparison:
     def _both(self, process=None):
         """The interpreter and the root of each world, the plain one first."""
         worlds = self._worlds
-        return (worlds.model, worlds.plain), (process or worlds.command, worlds.cached)
+        return (worlds.model, worlds.plain), (process or worlds.command, worlds.typed)
 
     def _carry_out(self, step):
         """Return whether the step has run."""
@@ -247,7 +247,7 @@ class Comparison:
             return False
 
         for process, root in self._both():
-            process.call("mirror", f"{root}/{STAGED}", f"{root}/{step.name}", str(root))
+            process.call("mirror", f"{root}/{STAGED}", f"{root}/{step.name}", str(root.resolve()))
         return True
 
     # --- cleaning up ------------------------------------------------------------------------------
