@@ -8,11 +8,13 @@ Invariant: each shared entry is in exactly one region, and a region has at least
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from itertools import count
+from typing import Any, Generic, TypeVar
 
 Key = TypeVar("Key", bound=Hashable)
+Rank = Callable[[Key], Any]  # a sort key; the copy of the highest rank pays first
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,37 +47,68 @@ NOTHING = Size()
 
 
 class Overlaps(Generic[Key]):
-    """The sizes that copies share. It is immutable, so it can be read without a lock."""
+    """The sizes that copies share. The copy of a region that joined first pays for it.
 
-    def __init__(self, regions: Iterable[tuple[frozenset[Key], Size]] = ()) -> None:
-        self._regions: dict[frozenset[Key], Size] = {}
+    Each copy whose figures change is added to ``changed``.
+    """
+
+    def __init__(self, changed: set[Key]) -> None:
+        self._changed = changed
+        self._regions: dict[Key, dict[frozenset[Key], Size]] = {}  # under each of its copies
         self._shared: dict[Key, Size] = {}
-        for keys, size in regions:
-            if len(keys) > 1 and size != NOTHING:
-                self._regions[keys] = self._regions.get(keys, NOTHING) + size
-                for key in keys:
-                    self._shared[key] = self.shared(key) + size
+        self._discounts: dict[Key, Size] = {}
+        self._numbers: dict[Key, int] = {}  # in the order of joining
+        self._counter = count()
 
-    def adding(self, key: Key, common: Mapping[frozenset[Key], Size]) -> Overlaps[Key]:
-        """Return the overlaps after the copy ``key`` has been added.
+    def add(self, key: Key, common: Mapping[frozenset[Key], Size]) -> None:
+        """Add a copy. ``common``: its entries, by the set of all other copies that list them."""
+        self._regions[key], self._numbers[key] = {}, next(self._counter)
+        self._shared[key] = self._discounts[key] = NOTHING
+        for keys, size in common.items():
+            self._resize(keys, self._size_of(keys) - size)
+            self._resize(keys | {key}, size)
 
-        ``common``: the entries of a new copy, by the set of all other copies that list them.
-        """
-        rest = ((keys, size - common.get(keys, NOTHING)) for keys, size in self._regions.items())
-        return Overlaps([*rest, *((keys | {key}, size) for keys, size in common.items())])
+    def remove(self, key: Key) -> None:
+        for keys, size in list(self._regions.get(key, {}).items()):
+            self._resize(keys, NOTHING)
+            self._resize(keys - {key}, self._size_of(keys - {key}) + size)
+        for table in (self._regions, self._numbers, self._shared, self._discounts):
+            table.pop(key, None)
 
-    def without(self, key: Key) -> Overlaps[Key]:
-        if key not in self._shared:
-            return self
-        return Overlaps((keys - {key}, size) for keys, size in self._regions.items())
+    def _size_of(self, keys: frozenset[Key]) -> Size:
+        return self._regions[next(iter(keys))].get(keys, NOTHING) if keys else NOTHING
+
+    def _resize(self, keys: frozenset[Key], size: Size) -> None:
+        """Set the size of a region, and correct the totals of its copies."""
+        former = self._size_of(keys)
+        if len(keys) < 2 or size == former:
+            return
+
+        payer = min(keys, key=self._numbers.__getitem__)
+        for key in keys:
+            self._regions[key][keys] = size
+            if size == NOTHING:
+                del self._regions[key][keys]
+            self._shared[key] += size
+            self._shared[key] -= former
+            if key != payer:
+                self._discounts[key] += size
+                self._discounts[key] -= former
+        self._changed.update(keys)
 
     def shared(self, key: Key) -> Size:
         """What stays for others if a copy is removed."""
         return self._shared.get(key, NOTHING)
 
-    def discounts(self, rank: Callable[[Key], float]) -> dict[Key, Size]:
-        """What each copy is not charged for, if a region is charged to its copy of highest rank."""
-        discounts = dict(self._shared)
-        for keys, size in self._regions.items():
-            discounts[max(keys, key=rank)] -= size
-        return discounts
+    def discount(self, key: Key, rank: Rank[Key] | None = None) -> Size:
+        """What a copy is not charged for. With ``rank``, the highest copy of each region pays."""
+        if rank is None:
+            return self._discounts.get(key, NOTHING)
+        regions = self._regions.get(key, {}).items()
+        return sum((size for keys, size in regions if max(keys, key=rank) != key), NOTHING)
+
+    def check(self) -> None:
+        for key, regions in self._regions.items():
+            assert all(self._regions[k][keys] == regions[keys] for keys in regions for k in keys)
+            assert self.shared(key) == sum(regions.values(), NOTHING)
+            assert self.discount(key) == self.discount(key, lambda each: -self._numbers[each])

@@ -17,9 +17,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 
+from swarmcache.directories.logic.indexes import PathIndex
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.values.ids import NO_DIGEST, Digest, DirectoryId
-from swarmcache.values.paths import is_within, overlap, with_ancestors
+from swarmcache.values.paths import is_within, with_ancestors
 
 # Beyond this many marks the oldest is merged into one for all paths, which only costs rescans.
 MARKS_MAX = 16384
@@ -87,9 +88,8 @@ class Recency:
 
     def __init__(self) -> None:
         self.sightings: dict[DirectoryId, Sighting] = {}  # by the id of the copy
-        self._first_seen_s: dict[
-            DirectoryId, float
-        ] = {}  # likewise: since when its scans have agreed
+        self._first_seen_s: dict[DirectoryId, float] = {}  # since when its scans have agreed
+        self._by_root: PathIndex[DirectoryId] = PathIndex()
         self.generation = 0  # grows with each change of the sightings
         self.marked_s = -math.inf  # the latest mark
         # By path: the time, and the digest of a snapshot that is known to agree.
@@ -101,6 +101,7 @@ class Recency:
         if key not in self.sightings or self.sightings[key].digest != sighting.digest:
             self._first_seen_s[key] = sighting.ended_s
         self.sightings[key] = sighting
+        self._by_root.add(sighting.root, key)
         self.generation += 1
 
     def withdraw(self, key: DirectoryId) -> None:
@@ -108,9 +109,14 @@ class Recency:
         if (sighting := self.sightings.pop(key, None)) is not None:
             self.generation += 1
             del self._first_seen_s[key]
+            self._by_root.remove(sighting.root, key)
             marked_s, digest = self._marks.get(sighting.root, (-math.inf, b""))
             agrees = digest == sighting.digest or marked_s <= sighting.began_s
             self.mark(sighting.root, sighting.ended_s, sighting.digest if agrees else NO_DIGEST)
+
+    def overlapping(self, path: bytes) -> dict[DirectoryId, Sighting]:
+        """The sightings whose root is above, at or below a path."""
+        return {key: self.sightings[key] for key in self._by_root.overlapping(path)}
 
     def mark(self, path: bytes, at_s: float, digest: Digest = NO_DIGEST) -> None:
         """Record that something at or below a path was current at ``at_s``.
@@ -141,7 +147,9 @@ class Recency:
         """
         source, began_s = entry.source, sighting.began_s
         others = (
-            rival for key, rival in self.sightings.items() if self._first_seen_s[key] > began_s
+            rival
+            for key, rival in self.overlapping(source).items()
+            if self._first_seen_s[key] > began_s
         )
         later = [
             rival for rival in others if rival.digest != sighting.digest and rival.covers(source)
@@ -159,10 +167,8 @@ class Recency:
         """The other sightings that overlap this one and are not certainly older."""
         return [
             other
-            for other_key, other in self.sightings.items()
-            if other_key != key
-            and other.ended_s > sighting.began_s
-            and overlap(other.root, sighting.root)
+            for other_key, other in self.overlapping(sighting.root).items()
+            if other_key != key and other.ended_s > sighting.began_s
         ]
 
 

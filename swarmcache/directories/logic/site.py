@@ -18,13 +18,13 @@ most the whole lot.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
-from swarmcache.directories.logic.overlaps import NOTHING, Size
+from swarmcache.directories.logic.overlaps import NOTHING, Rank, Size
 from swarmcache.directories.logic.plan import is_same_file
 from swarmcache.engine.wire.snapshot import Entry
 from swarmcache.values.ids import DirectoryId, VersionId
@@ -34,8 +34,6 @@ SITE_UID = 0
 PERMIT_AGE_MAX_S = 24 * 3600.0
 
 _READABLE_BY_ALL = 0o444
-
-Rank = Callable[[DirectoryId], float]  # by directory id; the copy of the highest rank pays first
 
 
 def is_shareable(entry: Entry) -> bool:
@@ -128,8 +126,14 @@ class Ledger:
             None  # the result of ``standing_discounts``
         )
 
-    def enter(self, directory_id: DirectoryId, loans: Sequence[Loan]) -> None:
-        """Replace the loans of a copy. A copy that is gone has none."""
+    def enter(self, directory_id: DirectoryId, loans: Sequence[Loan]) -> list[DirectoryId]:
+        """Replace the loans of a copy, and return the copies whose discounts may have changed.
+
+        A copy that is gone has no loans.
+        """
+        if loans == self._loans.get(directory_id, []):
+            return []
+
         self._standing = None
         if loans:
             self._loans[directory_id] = loans
@@ -138,6 +142,7 @@ class Ledger:
         else:
             self._loans.pop(directory_id, None)
             self._lenders.pop(directory_id, None)
+        return [directory_id, *self._loans]
 
     def lenders_of(self, directory_id: DirectoryId) -> frozenset[DirectoryId]:
         """The site copies whose files a copy has links to. They may be gone."""
@@ -148,7 +153,7 @@ class Ledger:
         wanted = set(directory_ids)
         return [borrower for borrower, lenders in self._lenders.items() if lenders & wanted]
 
-    def discounts(self, rank: Rank) -> dict[DirectoryId, Size]:
+    def discounts(self, rank: Rank[DirectoryId]) -> dict[DirectoryId, Size]:
         """For each copy, the part of its loans that copies of a higher rank pay for."""
         return _discounts(self._loans, rank)
 
@@ -166,7 +171,9 @@ class Ledger:
         return _discounts(with_copy, lambda key: key != directory_id)[directory_id]
 
 
-def _discounts(loans: Mapping[DirectoryId, Sequence[Loan]], rank: Rank) -> dict[DirectoryId, Size]:
+def _discounts(
+    loans: Mapping[DirectoryId, Sequence[Loan]], rank: Rank[DirectoryId]
+) -> dict[DirectoryId, Size]:
     """Compute the discounts: by rank, each copy pays for its loans until the lot is paid for.
 
     Two partial loans may be of different files, so neither can be taken to include the other.

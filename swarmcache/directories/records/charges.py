@@ -5,26 +5,39 @@ copies list at one path with one size is on the disk once, so all but one of the
 The discounts follow from the snapshots. They are not stored; ``settle`` restores them. Files that
 users share with a site copy get their discount from ``logic/site.py`` instead.
 
-Invariant: whatever a copy has written is charged at least once.
+Invariants:
+
+- Whatever a copy has written is charged at least once.
+- The running totals equal the sum of the charges. So the size in a record changes only while its
+  copy is busy, or through a method of ``Charges``.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from swarmcache.directories.logic.overlaps import NOTHING, Overlaps, Size
+from swarmcache.directories.logic.indexes import PathIndex
+from swarmcache.directories.logic.overlaps import NOTHING, Overlaps, Rank, Size
 from swarmcache.directories.logic.site import Ledger
-from swarmcache.directories.records.record import Listing, Record, Scope
+from swarmcache.directories.records.record import (
+    CachedDirectory,
+    Listing,
+    Record,
+    Scope,
+    copies_for,
+)
+from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.values.blocks import in_blocks
 from swarmcache.values.ids import DirectoryId
-from swarmcache.values.paths import overlap
 
 INLINE_LINK_MAX_BYTES = 59  # ext4 stores a longer link text in a block
+
+Usage = tuple[str, int, int]  # a user's name, inodes as a number of single copies, and bytes
 
 
 def entry_bytes(entry: Entry, record: Record, block_bytes: int, *, replica: bool) -> int:
@@ -89,39 +102,68 @@ class Charges:
     Thread-safe. The methods that compare snapshots are slow and raise LocalError.
     """
 
-    def __init__(self, block_bytes: int) -> None:
+    def __init__(
+        self, block_bytes: int, copies: Mapping[DirectoryId, CachedDirectory] | None = None
+    ) -> None:
+        """``copies``: the table of the copies that ``usage`` adds up."""
+        self._copies = {} if copies is None else copies
         self.block_bytes = block_bytes
         self._joining = threading.Lock()  # held during I/O, and taken before ``_lock``
         self._lock = threading.Lock()
         self._sharers: dict[DirectoryId, Sharer] = {}
         self._waiting: dict[DirectoryId, Sharer] = {}  # for ``settle``
-        self._overlaps: Overlaps[DirectoryId] = Overlaps()
-        self._discounts: dict[DirectoryId, Size] = {}
+        self._by_root: defaultdict[User, PathIndex[Sharer]] = defaultdict(PathIndex)
+        self._stale: set[DirectoryId] = set()  # the copies that ``usage`` must count again
+        self._overlaps = Overlaps(self._stale)
         self._ledger = Ledger()
+        self._in_totals: dict[DirectoryId, Usage] = {}
+        self._totals: dict[str, Usage] = {}
 
     # --- reading --------------------------------------------------------------------------------
 
-    def of(
-        self, records: Iterable[Record], rank: Callable[[DirectoryId], float] | None = None
-    ) -> list[Size]:
-        """The charge of each record's copy.
-
-        ``rank`` maps a directory id to a number; the highest copy then pays for what is shared.
-        """
+    def of(self, records: Sequence[Record], rank: Rank[DirectoryId] | None = None) -> list[Size]:
+        """The charge of each record's copy. With ``rank``, the highest pays for what is shared."""
         with self._lock:
-            if rank is None:
-                overlapping, lent = self._discounts, self._ledger.standing_discounts()
-            else:
-                overlapping, lent = self._overlaps.discounts(rank), self._ledger.discounts(rank)
-            if not (overlapping or lent):
-                return [_counted(record) for record in records]
+            lent = self._ledger.standing_discounts()
+            if rank is not None and any(record.directory_id in lent for record in records):
+                lent = self._ledger.discounts(rank)
+            return [self._charge(record, lent, rank) for record in records]
 
-            def charge_of(record: Record) -> Size:
-                key = record.directory_id
-                discount = overlapping.get(key, NOTHING) + lent.get(key, NOTHING)
-                return self._whole(record, key) - discount
+    def _charge(
+        self,
+        record: Record,
+        lent: Mapping[DirectoryId, Size],
+        rank: Rank[DirectoryId] | None = None,
+    ) -> Size:
+        key = record.directory_id
+        size = self._whole(record, key) - self._overlaps.discount(key, rank)
+        return size - lent[key] if key in lent else size
 
-            return list(map(charge_of, records))
+    def usage(self) -> list[Usage]:
+        """Each user's total. Only the copies that have changed or are busy are counted again."""
+        with self._lock:
+            for key in list(self._stale):
+                if former := self._in_totals.pop(key, None):
+                    _add_usage(self._totals, former, -1)
+                cached = self._copies.get(key)
+                if cached is None or not cached.busy:  # before its record is read
+                    self._stale.remove(key)
+                if cached is not None:
+                    self._in_totals[key] = self._usage_of(cached.record)
+                    _add_usage(self._totals, self._in_totals[key])
+            return list(self._totals.values())
+
+    def _usage_of(self, record: Record) -> Usage:
+        size = self._charge(record, self._ledger.standing_discounts())
+        return record.user.name, copies_for(size.inodes), size.size_bytes
+
+    def check(self) -> None:
+        """Compare the running totals with a recount, while no other thread changes a copy."""
+        recount: dict[str, Usage] = {}
+        for cached in self._copies.values():
+            _add_usage(recount, self._usage_of(cached.record))
+        assert sorted(self.usage()) == sorted(recount.values()), "the totals differ from a recount"
+        self._overlaps.check()
 
     def exclusive(self, record: Record) -> Size:
         """The part of a copy that no other has."""
@@ -131,7 +173,8 @@ class Charges:
 
     def shared(self, record: Record) -> Size:
         """The part of a copy that other copies of its user have too."""
-        return self._overlaps.shared(record.directory_id)
+        with self._lock:
+            return self._overlaps.shared(record.directory_id)
 
     def on_loan(self, record: Record) -> Size:
         """The part of a copy, present or planned, that copies of other users have too."""
@@ -155,12 +198,24 @@ class Charges:
         those are added here.
         """
         sharer = self._sharers.get(key)
-        if sharer is None or sharer.reserved or record.planned is None:
+        shared = self._overlaps.shared(key)
+        if sharer is None or sharer.reserved or record.planned is None or shared == NOTHING:
             return _counted(record)
         unwritten = Size(*record.planned) - Size(record.stored_bytes, record.inodes)
-        return _counted(record) + unwritten.at_most(self._overlaps.shared(key))
+        return _counted(record) + unwritten.at_most(shared)
 
     # --- changing -------------------------------------------------------------------------------
+
+    def note_changed(self, directory_id: DirectoryId) -> None:
+        """Count a copy again, and as long as it is busy. Call it after each change to the table."""
+        with self._lock:
+            self._stale.add(directory_id)
+
+    def set_added(self, record: Record, added: Size) -> None:
+        """Set what jobs have added to a copy."""
+        with self._lock:
+            record.added_bytes, record.added_inodes = added.size_bytes, added.inodes
+            self._stale.add(record.directory_id)
 
     def inherit(self, record: Record) -> None:
         """Let an unfinished copy count the shared entries itself, since another copy leaves.
@@ -169,19 +224,21 @@ class Charges:
         """
         with self._lock:
             inherited = self._whole(record, record.directory_id) - _counted(record)
-        record.stored_bytes += inherited.size_bytes
-        record.inodes += inherited.inodes
+            record.stored_bytes += inherited.size_bytes
+            record.inodes += inherited.inodes
+            self._stale.add(record.directory_id)
 
     def expect(self, record: Record, listing: Listing) -> None:
         """Register a copy from an earlier run. Its overlaps are charged fully until ``settle``."""
         self.update_loans(record)
+        self.note_changed(record.directory_id)
         if record.scope is not Scope.EXTRACTION and (record.complete or record.planned):
             self._waiting[record.directory_id] = Sharer(record, listing, set(record.large_files))
 
     def update_loans(self, record: Record) -> None:
         """Enter the changed lots or loans of a copy's current record in the ledger."""
         with self._lock:
-            self._ledger.enter(record.directory_id, record.all_loans)
+            self._stale.update(self._ledger.enter(record.directory_id, record.all_loans))
 
     def settle(self) -> None:
         """After a restart, stop charging twice for the files that nested copies share.
@@ -208,7 +265,7 @@ class Charges:
             with self._lock:
                 self._waiting.pop(sharer.directory_id, None)
                 self._add(sharer, common)
-                self._ledger.enter(sharer.directory_id, sharer.record.all_loans)
+            self.update_loans(sharer.record)
 
         with self._joining:
             if not set(self._overlapping(sharer)) <= set(common.others):
@@ -219,25 +276,26 @@ class Charges:
         """Forget a removed copy, so that the remaining copies pay for what it shared."""
         with self._lock:
             self._waiting.pop(directory_id, None)
-            self._sharers.pop(directory_id, None)
-            self._ledger.enter(directory_id, [])
-            self._set(self._overlaps.without(directory_id))
+            self._stale.update(self._ledger.enter(directory_id, []))
+            self._remove(directory_id)
 
     def _add(self, sharer: Sharer, common: Common) -> None:
         """Enter a snapshot and its overlaps, in place of the copy's former one. Needs ``_lock``."""
-        key, overlaps = sharer.directory_id, self._overlaps.without(sharer.directory_id)
+        key = sharer.directory_id
+        self._remove(key)
         present = {copy for copy in common.others if self._sharers.get(copy.directory_id) is copy}
         sizes: defaultdict[frozenset[DirectoryId], Size] = defaultdict(Size)
         for others, size in common.sizes.items():
             sizes[frozenset(copy.directory_id for copy in others & present)] += size
         self._sharers[key] = sharer
-        self._set(overlaps.adding(key, sizes) if sizes else overlaps)
+        self._by_root[sharer.record.user].add(sharer.record.root, sharer)
+        self._overlaps.add(key, sizes)
 
-    def _set(self, overlaps: Overlaps[DirectoryId]) -> None:
-        """Adopt new overlaps and recompute the discounts: the copy that joined first pays."""
-        if overlaps is not self._overlaps:
-            ages = {key: -number for number, key in enumerate(self._sharers)}
-            self._overlaps, self._discounts = overlaps, overlaps.discounts(ages.__getitem__)
+    def _remove(self, key: DirectoryId) -> None:
+        self._stale.add(key)
+        if sharer := self._sharers.pop(key, None):
+            self._by_root[sharer.record.user].remove(sharer.record.root, sharer)
+            self._overlaps.remove(key)
 
     # --- comparing snapshots --------------------------------------------------------------------
 
@@ -278,14 +336,17 @@ class Charges:
         return size_bytes, entry.kind is Kind.FILE and not replica
 
     def _overlapping(self, sharer: Sharer) -> list[Sharer]:
-        user, root = sharer.record.user, sharer.record.root
-        return [
-            other
-            for key, other in self._sharers.copy().items()
-            if key != sharer.directory_id
-            and other.record.user == user
-            and overlap(other.record.root, root)
-        ]
+        with self._lock:
+            found = self._by_root[sharer.record.user].overlapping(sharer.record.root)
+        return [other for other in found if other.directory_id != sharer.directory_id]
+
+
+def _add_usage(totals: dict[str, Usage], usage: Usage, sign: int = 1) -> None:
+    name, copies, size_bytes = usage
+    _, all_copies, all_bytes = totals.pop(name, (name, 0, 0))
+    total = (name, all_copies + sign * copies, all_bytes + sign * size_bytes)
+    if any(total[1:]):
+        totals[name] = total
 
 
 def _counted(record: Record) -> Size:

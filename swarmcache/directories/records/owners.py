@@ -48,12 +48,11 @@ class Owners:
         with self.lock:
             self._by_user[record.user].withdraw(record.directory_id)
 
-    def sightings_after(self, user: User, seen_s: float) -> list[Sighting]:
-        """The sightings of scans that began after a time of ``time.monotonic``."""
+    def sightings_after(self, user: User, path: bytes, seen_s: float) -> list[Sighting]:
+        """The sightings that overlap a path, and began after a time of ``time.monotonic``."""
         with self.lock:
-            return [
-                each for each in self._by_user[user].sightings.values() if each.began_s > seen_s
-            ]
+            found = self._by_user[user].overlapping(path).values()
+        return [each for each in found if each.began_s > seen_s]
 
     def view(
         self, record: Record, listing: Listing, scanned_s: float, root_entry: Entry

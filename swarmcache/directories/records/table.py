@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from blake3 import blake3
 
+from swarmcache.directories.logic.indexes import PathIndex, RangeIndex
 from swarmcache.directories.logic.provenance import Provenance, State, provenance_of
 from swarmcache.directories.records.record import CachedDirectory, Listing, Record
 from swarmcache.engine.layout.user_tree import User
@@ -27,7 +28,7 @@ from swarmcache.system.files.disk_calls import (
     write_all,
 )
 from swarmcache.values.ids import DirectoryId, VersionId
-from swarmcache.values.paths import parent_of, with_ancestors
+from swarmcache.values.paths import parent_of
 
 log = logging.getLogger(__name__)
 
@@ -38,8 +39,8 @@ _MAKE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
 class CopyTable:
     """Finds copies, and what they have recorded of a path.
 
-    Any thread may read it; the caller serialises ``add`` and ``remove``. Paths are those of the
-    sources.
+    Any thread may read it, except for ``with_ctimes``; the caller serialises that and the changes.
+    Paths are those of the sources.
     """
 
     def __init__(self, hidden_uid: int | None = None) -> None:
@@ -47,31 +48,51 @@ class CopyTable:
         their owner instead, although a job may have renamed one."""
         self._hidden_uid = hidden_uid
         self.by_id: dict[DirectoryId, CachedDirectory] = {}
-        self._by_root: dict[tuple[User, bytes], list[CachedDirectory]] = {}
+        self.linking: set[CachedDirectory] = set()  # those that are not ``is_self_contained``
+        self._by_root: dict[User, PathIndex[CachedDirectory]] = {}
+        self._by_ctimes: dict[User, RangeIndex[CachedDirectory]] = {}
 
     def add(self, cached: CachedDirectory) -> None:
         record = cached.record
         self.by_id[record.directory_id] = cached
-        place = (record.user, record.root)
-        self._by_root[place] = [*self._by_root.get(place, ()), cached]
+        self._by_root.setdefault(record.user, PathIndex()).add(record.root, cached)
+        self.update(cached)
+
+    def update(self, cached: CachedDirectory) -> None:
+        """Index a copy that has got a new record."""
+        record = cached.record
+        records = [record, *(former for former, _ in cached.superseded)]
+        ends_ns = [end_ns for state in records for end_ns in state.ctime_span or ()]
+        span = (min(ends_ns), max(ends_ns)) if ends_ns else None
+        self._by_ctimes.setdefault(record.user, RangeIndex()).set(cached, span)
+        (self.linking.discard if record.is_self_contained else self.linking.add)(cached)
 
     def remove(self, cached: CachedDirectory) -> None:
         record = cached.record
         del self.by_id[record.directory_id]
-        place = (record.user, record.root)
-        self._by_root[place] = [other for other in self._by_root[place] if other is not cached]
-        if not self._by_root[place]:
-            del self._by_root[place]
+        self._by_root[record.user].remove(record.root, cached)
+        self._by_ctimes[record.user].set(cached, None)
+        self.linking.discard(cached)
+
+    def users(self, uid: int | None = None) -> list[User]:
+        """The users who have had a copy, or those with one uid."""
+        return [user for user in list(self._by_root) if uid in (None, user.uid)]
 
     def covering(self, user: User, path: bytes) -> list[CachedDirectory]:
         """The user's copies whose root is the path or lies above it, innermost first."""
-        if not self._by_root:
-            return []
-        return [
-            cached
-            for root in with_ancestors(path)
-            for cached in self._by_root.get((user, root), ())
-        ]
+        return self._by_root[user].covering(path) if user in self._by_root else []
+
+    def within(self, user: User, path: bytes = b"") -> list[CachedDirectory]:
+        """The user's copies whose root is the path or lies below it; by default all."""
+        return self._by_root[user].within(path) if user in self._by_root else []
+
+    def overlapping(self, user: User, path: bytes) -> list[CachedDirectory]:
+        """The user's copies whose root is above, at or below the path."""
+        return self._by_root[user].overlapping(path) if user in self._by_root else []
+
+    def with_ctimes(self, user: User, first_ns: int, last_ns: int) -> list[CachedDirectory]:
+        """The user's copies that may have small files whose originals have such a ctime."""
+        return self._by_ctimes[user].meeting(first_ns, last_ns) if user in self._by_ctimes else []
 
     def __contains__(self, place: Any) -> bool:
         """For a pair of user and path: whether a copy has, or is about to get, an entry there."""

@@ -14,10 +14,9 @@ import os
 import stat
 import threading
 import time
-from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from weakref import WeakKeyDictionary
+from itertools import filterfalse
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.records.charges import entry_bytes
@@ -58,7 +57,7 @@ class Additions:
         self._lock = threading.Lock()
         self._tokens = float(TOKENS_MAX)
         self._filled_s = time.monotonic()
-        self._counted: WeakKeyDictionary[CachedDirectory, _Counted] = WeakKeyDictionary()
+        self._counted: dict[CachedDirectory, _Counted] = {}  # least recently counted first
         self._walk: _Walk | None = None
 
     def count(self, *, even_quiet: bool) -> None:
@@ -73,10 +72,13 @@ class Additions:
             self._tokens = min(TOKENS_MAX, self._tokens + (now_s - self._filled_s) * TOKENS_PER_S)
             self._filled_s = now_s
 
-            due = deque(cached for cached in self._in_order() if even_quiet or self._is_due(cached))
-            while self._tokens > 0 and (self._walk or due):
-                walk = self._walk or _Walk(self._disk, due.popleft())
-                self._walk = None
+            due = (cached for cached in self._in_order() if even_quiet or self._is_due(cached))
+            while self._tokens > 0:
+                walk, self._walk = self._walk, None
+                if walk is None and (cached := next(due, None)):
+                    walk = _Walk(self._disk, cached)
+                if walk is None:
+                    break
                 self._advance(walk)
         except DiskFailed:
             raise
@@ -87,9 +89,13 @@ class Additions:
 
     def _in_order(self) -> list[CachedDirectory]:
         """All copies except the one being walked, least recently counted first."""
-        current = self._walk.cached if self._walk else None
-        others = (cached for cached in self._disk.all() if cached is not current)
-        return sorted(others, key=lambda cached: self._counted.get(cached, _Counted()).at_s)
+        copies = self._disk.all()
+        for removed in self._counted.keys() - copies:
+            del self._counted[removed]
+        order = {**dict.fromkeys(filterfalse(self._counted.__contains__, copies)), **self._counted}
+        if self._walk:
+            order.pop(self._walk.cached, None)
+        return list(order)
 
     def _is_due(self, cached: CachedDirectory) -> bool:
         """Whether to count a copy again. The longer it has been quiet, the longer the pause."""
@@ -105,7 +111,7 @@ class Additions:
         if not walk.is_current():
             return
 
-        last = self._counted.get(cached, _Counted())
+        last = self._counted.pop(cached, _Counted())
         self._counted[cached] = _Counted(time.time(), last.changed_s)
 
         with disk.gate.visit(), disk_errors(f"measure {os.fsdecode(record.root)}"), walk.files:
@@ -116,9 +122,8 @@ class Additions:
                     return
 
         with disk.lock:
-            if walk.is_current() and walk.added != Size(record.added_bytes, record.added_inodes):
-                record.added_bytes = walk.added.size_bytes
-                record.added_inodes = walk.added.inodes
+            if walk.is_current() and walk.added != record.added:
+                disk.charges.set_added(record, walk.added)
                 cached.saved = False
                 self._counted[cached] = _Counted(time.time(), time.time())
 

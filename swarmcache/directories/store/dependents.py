@@ -66,11 +66,9 @@ def _dependents(
         replicas.add(disk.editor.replica_at(path, files.status(path)))
 
     # A large file may be a link to a replica at another path.
-    if not replicas & disk.holds.counts.keys():
-        return
-    for cached in disk.all():
+    for cached, its_disk in disk.holds.holders_of(filter(None, replicas)).items():
         record = cached.record
-        if record.user == user and not replicas.isdisjoint(cached.kept):
+        if record.user == user and its_disk is disk:
             for name, large in list(record.large_files.items()):
                 if large.version_id in replicas:
                     yield record.path_of(name)

@@ -59,7 +59,7 @@ class Extractions:
         """
         _check_name(name)
         for disk in self._store.disks():
-            for cached in disk.all():
+            for cached in disk.table.within(user, EXTRACTIONS_ROOT):
                 if _is_named(cached.record, user, name) and disk.note_used(cached):
                     if self._checked_s.get(cached, -math.inf) < asked_s:
                         began_s = time.monotonic()
@@ -148,9 +148,9 @@ class ExtractionBuild:
         self.predecessors = [
             (other, pinned)
             for other in disk.holds.disks
-            for pinned in other.all()
+            for pinned in other.table.within(record.user, EXTRACTIONS_ROOT)
             if (old := pinned.record).pinned_by and old.source and old.passes_pins_on
-            if (old.user, old.source) == (record.user, record.source)
+            if old.source == record.source
         ]
         self._allowance = Allowance(directory, record, size_bytes, inodes, may_evict=may_evict)
         try:
@@ -244,7 +244,7 @@ def outdate_extractions(disks: Iterable[Registry], is_outdated: Callable[[Record
     from the earlier release have no claims.
     """
     for disk in disks:
-        for cached in disk.all():
+        for cached in disk.extractions():
             record = cached.record
             if record.source and not record.passes_pins_on and is_outdated(record):
                 _set_outdated(disk, cached, is_outdated=True)

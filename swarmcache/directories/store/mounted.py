@@ -55,7 +55,7 @@ class CacheMounts:
     def _points_of_directories(self) -> dict[bytes, set[bytes]]:
         """``_points`` without files, which keep their content whatever replaces them."""
         directories = {}
-        for user in {cached.record.user for cached in self._disk.all()}:
+        for user in self._disk.table.users():
             top = self._disk.replicas.tree.directory(user)
             with self._disk.visiting(user, "examine the mounted copies") as files:
                 for path, points in self._points.items():

@@ -20,8 +20,10 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import repeat, starmap
+from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from swarmcache.directories.records.record import CachedDirectory, Listing, Scope, directory_id
@@ -39,6 +41,7 @@ from swarmcache.values.ids import DirectoryId, VersionId
 from swarmcache.values.paths import is_below, is_within, parent_of, with_ancestors
 
 Look = dict["Protection", UsedPaths]  # the scans of /proc that several calls share, by disk
+Keeper = TypeVar("Keeper")
 
 
 class Protection:
@@ -47,38 +50,32 @@ class Protection:
     Methods other than ``is_held`` and ``held_paths`` are slow and raise LocalError.
     """
 
-    def __init__(
-        self,
-        replicas: ReplicaStore,
-        lock: threading.Condition,
-        copies: Mapping[DirectoryId, CachedDirectory],
-    ) -> None:
-        """``copies`` is the registry's table, which ``lock`` guards."""
+    def __init__(self, replicas: ReplicaStore, lock: threading.Condition) -> None:
+        """``lock`` is the registry's, which guards the copies."""
         self._replicas = replicas
         self._lock = lock
-        self._copies = copies
+        self._table = replicas.copies
+        self._copies = replicas.copies.by_id
 
         # Cached results of reading the listings.
         self._listed_links: WeakKeyDictionary[Listing, set[bytes]] = WeakKeyDictionary()
         self._conflicts: WeakKeyDictionary[Listing, WeakKeyDictionary[Listing, bool]]
         self._conflicts = WeakKeyDictionary()
 
-        # Of the whole node: its disks, and by how many copies each large file is held.
+        # Of the whole node: its disks, and the copies that hold each large file.
         self.disks: Sequence[Protection] = [self]
-        self.holders: Mapping[VersionId, int] = {}
+        self.holders: Mapping[VersionId, Sequence[CachedDirectory]] = {}
 
     def seize(
         self, directory_id: DirectoryId, newest_s: float, *, even_pinned: bool
     ) -> CachedDirectory | None:
         """Make a copy busy for its eviction; None if pinned, held or used after ``newest_s``."""
-        if directory_id in self.held():
-            return None
-        if not even_pinned and directory_id in self.pins():
+        cached = self._copies.get(directory_id)
+        if cached is None or self.held([cached]) or (not even_pinned and self.pins([cached])):
             return None
 
         with self._lock:
-            cached = self._copies.get(directory_id)
-            if cached is None or self.is_held(cached):
+            if self._copies.get(directory_id) is not cached or self.is_held(cached):
                 return None
             if cached.record.pinned_by and not even_pinned:
                 return None
@@ -88,27 +85,38 @@ class Protection:
             cached.busy = True
             return cached
 
+    def keepers(
+        self,
+        asked: Collection[CachedDirectory],
+        keepers_of: Callable[[Protection, CachedDirectory], Collection[Keeper]],
+    ) -> dict[DirectoryId, set[Keeper]]:
+        """What keeps each of these copies, directly or through links, if anything does.
+
+        ``keepers_of`` tells what keeps one copy directly. It gets the disk of that copy too.
+        """
+        ids = {cached.directory_id for cached in asked}
+        found: dict[DirectoryId, set[Keeper]] = {}
+        for disk, cached in self._near(asked):
+            if keepers := keepers_of(disk, cached):
+                for covered in (cached, *disk.linked(cached)):
+                    if (key := covered.directory_id) in ids:
+                        found.setdefault(key, set()).update(keepers)
+        return found
+
     # --- pins -----------------------------------------------------------------------------------
 
-    def pins(self) -> dict[DirectoryId, set[int]]:
-        """The uids whose pins cover each pinned copy."""
-        pins: dict[DirectoryId, set[int]] = {}
-        for disk, cached in self._copies_on_all_disks():
-            if not cached.record.pinned_by:
-                continue
-            for covered in (cached, *disk.linked(cached)):
-                pins.setdefault(covered.record.directory_id, set()).update(cached.record.pinned_by)
-        return pins
+    def pins(self, asked: Collection[CachedDirectory] | None = None) -> dict[DirectoryId, set[int]]:
+        """The uids whose pins cover each of these copies; by default of all on the node."""
+        if asked is None:
+            asked = [cached for disk in self._disks() for cached in list(disk._copies.values())]
+        return self.keepers(asked, lambda _, cached: cached.record.pinned_by)
 
     # --- holds ----------------------------------------------------------------------------------
 
-    def held(self) -> set[DirectoryId]:
-        """The copies that are held, also through links."""
-        held = {key for key, cached in list(self._copies.items()) if self.is_held(cached)}
-        for disk, cached in self._copies_on_all_disks():
-            if disk._is_held_whole(cached):
-                held.update(linked.record.directory_id for linked in disk.linked(cached))
-        return held
+    def held(self, asked: Collection[CachedDirectory]) -> set[DirectoryId]:
+        """Those of these copies that are held, also through links."""
+        whole = self.keepers(asked, lambda disk, cached: [True] * disk._is_held_whole(cached))
+        return {*whole, *(cached.directory_id for cached in asked if self.is_held(cached))}
 
     def is_held(self, cached: CachedDirectory) -> bool:
         """Whether it is being built, or a client holds it or one of its small files."""
@@ -116,7 +124,7 @@ class Protection:
             return bool(self.held_paths(cached)) or cached.busy or self._is_held_whole(cached)
 
     def _is_held_whole(self, cached: CachedDirectory) -> bool:
-        return self._replicas.uses.held(cached.record.directory_id)
+        return self._replicas.uses.held(cached.directory_id)
 
     def held_paths(self, cached: CachedDirectory) -> list[bytes]:
         """The real paths of its small files that clients hold."""
@@ -147,8 +155,7 @@ class Protection:
 
         if look is None:
             look = {}
-        users = {cached.record.user for cached in asked.values()}
-        used = self._used_copies(users, look, named=to_evict)
+        used = self._used_copies(asked.values(), look, named=to_evict)
         if not to_evict:
             return used.intersection(asked)
 
@@ -158,20 +165,20 @@ class Protection:
             if key in used or self._is_within(cached, used) or self._has_open_large_file(cached)
         }
 
-    def _used_copies(self, users: set[User], look: Look, *, named: bool) -> set[DirectoryId]:
-        """These users' copies in which a process uses a path, and those that they link to."""
+    def _used_copies(
+        self, asked: Collection[CachedDirectory], look: Look, *, named: bool
+    ) -> set[DirectoryId]:
+        """The copies near these in which a process uses a path, and those that they link to."""
         used: set[DirectoryId] = set()
-        for disk, cached in self._copies_on_all_disks():
+        for disk, cached in self._near(asked):
             record = cached.record
-            if record.user not in users:
-                continue
             if disk not in look:
                 look[disk] = disk.used_paths(named=named)
 
             large_paths = [large.copy for large in record.large_files.values()]
             if any(path in look[disk] for path in (disk._copy_path(cached), *large_paths)):
                 used.add(record.directory_id)
-                used.update(linked.record.directory_id for linked in disk.linked(cached))
+                used.update(linked.directory_id for linked in disk.linked(cached))
         return used
 
     def _is_within(self, cached: CachedDirectory, directory_ids: set[DirectoryId]) -> bool:
@@ -191,7 +198,7 @@ class Protection:
         version_ids = [
             large.version_id
             for large in list(cached.record.large_files.values())
-            if self.holders.get(large.version_id, 0) < 2  # or it stays for the other copy
+            if len(self.holders.get(large.version_id, ())) < 2  # or it stays for the other copy
         ]
 
         for batch in batches(version_ids, FILES_MAX):
@@ -248,6 +255,9 @@ class Protection:
         The links come from its snapshot, or from the layer that ``env`` adds to an environment.
         """
         record = cached.record
+        if record.is_self_contained:
+            return set()
+
         listing = cached.listing
         replicas = self._replicas
         roots = tuple(disk._replicas.root.path + b"/" for disk in self.disks)
@@ -281,20 +291,32 @@ class Protection:
 
     def _copies_around(self, source: bytes, user: User) -> Iterator[CachedDirectory]:
         """The user's copies of a source and of the directories above it, innermost first."""
-        for root in with_ancestors(source):
-            cached = self._copies.get(directory_id(user, root))
-            if cached is not None:
-                yield cached
+        return (it for it in self._table.covering(user, source) if not it.record.selection)
 
     def _copy_path(self, cached: CachedDirectory) -> bytes:
         return self._replicas.tree.path(cached.record.user, cached.record.root)
 
-    def _copies_on_all_disks(self) -> Iterator[tuple[Protection, CachedDirectory]]:
-        """Each copy with its disk. A disk that is not among the node's sees only its own."""
-        disks = self.disks if self in self.disks else [self]
-        for disk in disks:
-            for cached in list(disk._copies.values()):
-                yield disk, cached
+    def _near(
+        self, asked: Collection[CachedDirectory]
+    ) -> Iterator[tuple[Protection, CachedDirectory]]:
+        """Each copy whose protection can extend to one of these, with its disk.
+
+        It shares its outermost directory with one of them, or with a copy that may have links.
+        """
+        users = {cached.record.user for cached in asked}
+        for disk in self._disks() if asked else ():
+            table = disk._table
+            near = {cached for cached in asked if table.by_id.get(cached.directory_id) is cached}
+            tops = set()
+            for cached in (*asked, *list(table.linking)) if len(near) < len(table.by_id) else ():
+                if (record := cached.record).user in users:
+                    around = table.covering(record.user, record.root)
+                    tops.add((record.user, (around[-1].record if around else record).root))
+            yield from zip(repeat(disk), near.union(*starmap(table.within, tops)))
+
+    def _disks(self) -> Sequence[Protection]:
+        """A disk that is not among the node's sees only its own copies."""
+        return self.disks if self in self.disks else [self]
 
 
 def _has_conflicting_link(inner: Listing, outer: Listing, top: bytes) -> bool:

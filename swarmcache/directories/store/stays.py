@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Set
 from enum import IntEnum
-from functools import cached_property
 from typing import NamedTuple
 
-from swarmcache.directories.records.record import Record
+from swarmcache.directories.records.record import CachedDirectory, Record
+from swarmcache.directories.store.protection import Protection
 from swarmcache.directories.store.registry import Registry
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
@@ -78,7 +78,7 @@ class Stay(NamedTuple):
 
 
 class Stays:
-    """The reasons of one disk's copies. For one search or page, since it remembers some.
+    """The reasons of one disk's copies. The cost depends only on the copies that are asked for.
 
     A copy that was used after ``newest_s`` is young.
     """
@@ -102,21 +102,28 @@ class Stays:
         claimants = {key: self._claimants_of(entry) for key, entry in entries.items()}
         running = disk.claims.running_among(set().union(*claimants.values()))
 
+        directories = {key: it for key in copy_ids if (it := disk.get(DirectoryId(key)))}
+        pins = disk.protection.pins(directories.values())
+        held = disk.protection.held(directories.values())
+        holders = {key: disk.holds.holders_of([key]) for key in as_version_ids(entries)}
+        claims = self._claims(set(directories.values()).union(*holders.values()))
+
         stays = {}
         for key in copy_ids:
             pinned_by: Set[int] = frozenset()
             claimed_by: Set[Job] = frozenset()
             is_part, used_s = self._store.uses.held(key), 0.0
-            if cached := disk.get(DirectoryId(key)):
-                directory_id, used_s = cached.record.directory_id, cached.record.used_s
-                pinned_by = self._directory_pins.get(directory_id, pinned_by)
-                claimed_by = self._directory_claims.get(directory_id, claimed_by)
-                is_part = directory_id in self._held_directories
+            if cached := directories.get(key):
+                directory_id, used_s = cached.directory_id, cached.record.used_s
+                pinned_by = pins.get(directory_id, pinned_by)
+                claimed_by = claims.get(directory_id, claimed_by)
+                is_part = directory_id in held
             elif entry := entries.get(key):
                 version_id = entry.replica.version_id
                 used_s = max(entry.replica.last_used_s, self._store.uses.used_s(version_id))
                 pinned_by = set(entry.pinned_by)
-                claimed_by = (claimants[key] & running) | self._through_directories(key)
+                through = (claims.get(it.directory_id, ()) for it in holders[version_id])
+                claimed_by = (claimants[key] & running).union(*through)
 
             held_by = set(self._store.hooks.holders.get(key, ()))
             applying = {
@@ -144,37 +151,13 @@ class Stays:
         path = entry.replica.path
         return {job for user in entry.links for job in self._claimants(self._disk, user, path)}
 
-    def _through_directories(self, version_id: CopyId) -> set[Job]:
-        """The running jobs that have got a directory with this large file."""
-        if version_id not in self._disk.holds.counts:
-            return set()
-        return {
-            job
-            for key, jobs in self._directory_claims.items()
-            for disk in self._disk.holds.disks
-            if (cached := disk.get(key)) and version_id in cached.kept
-            for job in jobs
-        }
+    def _claims(self, asked: Collection[CachedDirectory]) -> dict[DirectoryId, set[Job]]:
+        """The running jobs that have got each of these directories, or one that links to it."""
+        disks = {disk.protection: disk for disk in (self._disk, *self._disk.holds.disks)}
 
-    @cached_property
-    def _directory_pins(self) -> dict[DirectoryId, set[int]]:
-        return self._disk.protection.pins()
+        def running(protection: Protection, cached: CachedDirectory) -> Set[Job]:
+            disk = disks.get(protection, self._disk)
+            jobs = self._claimants(disk, cached.record.user, cached.record.claim_key)
+            return disk.claims.running_among(jobs) if jobs else jobs
 
-    @cached_property
-    def _held_directories(self) -> set[DirectoryId]:
-        return self._disk.protection.held()
-
-    @cached_property
-    def _directory_claims(self) -> dict[DirectoryId, set[Job]]:
-        """The running jobs that have got each directory, or one whose links lead to it."""
-        found: dict[DirectoryId, set[Job]] = {}
-        for disk in {self._disk, *self._disk.holds.disks}:
-            claimants = {
-                cached: self._claimants(disk, cached.record.user, cached.record.claim_key)
-                for cached in disk.all()
-            }
-            running = disk.claims.running_among(set().union(*claimants.values()))
-            for cached, jobs in claimants.items():
-                for covered in (cached, *disk.protection.linked(cached)) if jobs & running else ():
-                    found.setdefault(covered.record.directory_id, set()).update(jobs & running)
-        return found
+        return self._disk.protection.keepers(asked, running)

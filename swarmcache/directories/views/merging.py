@@ -23,7 +23,7 @@ from swarmcache.directories.logic.views import (
     Step,
     step_for,
 )
-from swarmcache.directories.records.given import encode_given, next_name, read_given
+from swarmcache.directories.records.given import encode_given
 from swarmcache.directories.records.record import Record, Scope
 from swarmcache.directories.store.building.admission import Allowance
 from swarmcache.directories.store.disk import Disk
@@ -37,7 +37,7 @@ from swarmcache.system.logic.copy_modes import Account, Attributes, Rights, sour
 from swarmcache.values.blocks import in_blocks
 from swarmcache.values.ids import VersionId
 from swarmcache.values.locations import ASIDE_PREFIX, LINK_MTIME_NS
-from swarmcache.values.paths import is_below, parent_of, with_ancestors
+from swarmcache.values.paths import parent_of, with_ancestors
 
 _READABLE = Attributes(0o444)
 
@@ -104,7 +104,8 @@ class Merge:
         self._shared = shared
         self._maker = maker
 
-        self._given = read_given(files.directory(view.top, make=True))
+        self._given = view.given
+        self._given.open(files.directory(view.top, make=True))
         self._changes: dict[bytes, tuple[int, int, int, int] | None] = {}
         self._new: dict[bytes, bytes] = {}  # the place of each directory that is being filled
         self._blocked: set[bytes] = set()  # directories in whose place the job has something else
@@ -116,8 +117,7 @@ class Merge:
 
     def given_below(self, top: bytes) -> list[bytes]:
         """The paths that earlier requests have given below a directory, children first."""
-        paths = (path for path, given in self._given.items() if given and is_below(path, top))
-        return sorted(paths, reverse=True)
+        return self._given.below(top)[::-1]
 
     @contextmanager
     def changing(self) -> Iterator[None]:
@@ -308,12 +308,13 @@ class Merge:
             return
 
         content = encode_given(self._changes)
-        path = self._view.top + b"/" + next_name(self._files.directory(self._view.top))
+        path = self._view.top + b"/" + self._given.next_name
         entry = Entry(b"", Kind.FILE)
         with self._files.new_file(
             entry, lambda fd: write_all(fd, content, 0), _READABLE
         ) as scratch:
             self._files.rename(scratch, path)
+        self._given.note_written(self._changes, self._files.directory(self._view.top))
 
 
 def _state_in_view(found: os.stat_result | None, given: Given | None) -> State | None:

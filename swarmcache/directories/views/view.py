@@ -9,6 +9,7 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
+from swarmcache.directories.records.given import PagedLedger
 from swarmcache.directories.records.record import CachedDirectory, Scope
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles, is_directory
@@ -40,6 +41,7 @@ class View:
         self.user, self.top = user, top
         self.lock = threading.Lock()
         self.charge = ViewCharge()
+        self.given = PagedLedger()
         self.measure_at_s = 0.0
         self.replicas: dict[int, VersionId] = {}  # those that it has links to, by inode
         self.trees: set[DirectoryId] = set()  # the cached directories that it has links into
@@ -62,7 +64,7 @@ class View:
                     self._unlink_small_files(cached, files, shared, on_progress, kept)
 
         self.empty_directory(files, self.top, on_progress, kept)
-        self.replicas, self.trees = {}, set()
+        self.replicas, self.trees, self.given = {}, set(), PagedLedger()
 
     def _unlink_extraction(
         self,

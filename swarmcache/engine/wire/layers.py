@@ -5,6 +5,7 @@ It has the files whose embedded paths were rewritten, and links to the rest.
 """
 
 LAYER_NAME = b".swarmcache-env"  # in the copy of an environment
+ENVIRONMENT_MARKERS = (b"pyvenv.cfg", b"conda-meta")  # only a directory with one gets a layer
 BASE_NAME = b".base"  # in the layer of a venv: the Python installation that it was made from
 # The directories of a copy in which the layer has links to other copies.
 LINKING_DIRECTORIES = (LAYER_NAME + b"/bin", LAYER_NAME + b"/" + BASE_NAME)

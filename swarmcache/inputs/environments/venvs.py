@@ -17,14 +17,13 @@ from swarmcache.directories.client.scan import SYSTEM_PREFIXES
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.files.source import lexists, real_path_of
 from swarmcache.engine.wire.directories import UNNEEDED_MAX
-from swarmcache.engine.wire.layers import BASE_NAME
+from swarmcache.engine.wire.layers import BASE_NAME, ENVIRONMENT_MARKERS
 from swarmcache.errors import NotCached, SourceUnreadable
 from swarmcache.inputs.environments.layer import Derived, Layer, Link, Text, read
 from swarmcache.inputs.environments.prefixes import Relocation
 from swarmcache.values.paths import is_within
 
-CONFIG = b"pyvenv.cfg"
-CONDA_META = b"conda-meta"
+CONFIG, CONDA_META = ENVIRONMENT_MARKERS
 NO_ENVIRONMENT = "it is not a Python environment: it has neither pyvenv.cfg nor conda-meta"
 
 _INTERPRETER = re.compile(rb"(python|pypy)[\d.]*t?")
@@ -49,7 +48,7 @@ class Getters:
 
 
 def is_environment(prefix: bytes) -> bool:
-    return any(lexists(os.path.join(prefix, each)) for each in (CONFIG, CONDA_META))
+    return any(lexists(os.path.join(prefix, each)) for each in ENVIRONMENT_MARKERS)
 
 
 def is_venv(prefix: bytes, source: bytes) -> bool:

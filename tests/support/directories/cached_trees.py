@@ -148,6 +148,8 @@ def reopening(path):
 
     try:
         yield reopen
+        for disk in (disk for cache in opened for disk in cache.trees.disks()):
+            disk.charges.check()
     finally:
         for cache in opened:
             cache.close()

@@ -32,7 +32,7 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, packed_among
 from swarmcache.values.ids import DirectoryId
-from swarmcache.values.paths import is_within, overlap
+from swarmcache.values.paths import is_within
 
 _NO_DIGEST = bytes(FILE_DIGEST_BYTES)
 
@@ -159,7 +159,7 @@ def versions_first(states: Sequence[CopyState], source: DirectorySource) -> list
     return sorted(states, key=lambda state: not state.is_version_of(source))
 
 
-def usable_copies(disk: Registry, source: DirectorySource) -> list[CachedDirectory]:
+def usable_among(copies: list[CachedDirectory], source: DirectorySource) -> list[CachedDirectory]:
     """The copies whose files may stand for those of a source.
 
     They are those of the source's user and home. A user who has lost a group since may no longer be
@@ -167,7 +167,7 @@ def usable_copies(disk: Registry, source: DirectorySource) -> list[CachedDirecto
     """
     return [
         cached
-        for cached in disk.all()
+        for cached in copies
         if (cached.record.user.uid, cached.record.home) == (source.uid, source.home)
         and cached.record.scope is not Scope.EXTRACTION
         and not cached.record.has_lost_group(source.groups)
@@ -175,16 +175,15 @@ def usable_copies(disk: Registry, source: DirectorySource) -> list[CachedDirecto
 
 
 def overlapping_copies(disk: Registry, source: DirectorySource) -> list[CachedDirectory]:
-    """The ``usable_copies`` at, above or below the source's root: its own, and then the largest."""
+    """The usable copies at, above or below the source's root: its own, and then the largest."""
 
     def rank(cached: CachedDirectory) -> tuple[bool, int]:
         record = cached.record
         return (record.root, record.selection) == (source.root, source.selection), record.files
 
-    copies = [
-        cached for cached in usable_copies(disk, source) if overlap(cached.record.root, source.root)
-    ]
-    return sorted(copies, key=rank, reverse=True)
+    users = disk.table.users(source.uid)
+    copies = [cached for user in users for cached in disk.table.overlapping(user, source.root)]
+    return sorted(usable_among(copies, source), key=rank, reverse=True)
 
 
 @dataclass(slots=True)

@@ -23,7 +23,7 @@ from swarmcache.directories.store.building.copy_states import (
     Matches,
     overlapping_copies,
     states_of,
-    usable_copies,
+    usable_among,
 )
 from swarmcache.directories.store.building.site_files import SiteFiles
 from swarmcache.directories.store.file_digests import by_name, read_and_hash
@@ -121,18 +121,15 @@ class LocalFiles:
         self._site = site
         self._overlapping: list[CopyState] = []
         self._disks_with_replicas: list[Registry] = []
-        all_states: list[CopyState] = []
 
         for disk in disks:
             self._overlapping += states_of(disk, overlapping_copies(disk, source))
-            all_states += states_of(disk, usable_copies(disk, source))
             with suppress(LocalError), disk.gate.visit():
                 index = disk.replicas.index
                 if index.has_small_below(source.root, PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX):
                     self._disks_with_replicas.append(disk)
 
-        all_states.sort(key=lambda state: state.record.used_s, reverse=True)
-        self._other_names = _OtherNames(all_states, source, lacking)
+        self._other_names = _OtherNames(disks, user, source, lacking)
 
     @property
     def may_exist(self) -> bool:
@@ -231,22 +228,32 @@ class _OtherNames:
     """
 
     def __init__(
-        self, states: Sequence[CopyState], source: DirectorySource, wanted: Iterable[Entry]
+        self,
+        disks: Sequence[Registry],
+        user: User,
+        source: DirectorySource,
+        wanted: Iterable[Entry],
     ) -> None:
-        """``states``: the most promising first. ``wanted`` is not consumed if none can help."""
         self._root = source.root
         # By the hash of a file's key, which takes less memory than the key.
         self._places: dict[int, tuple[CopyState, int]] = {}
 
+        files = wanted if source.volume else ()
+        ctimes_ns = sorted([file.ctime_ns for file in files if file.inode and file.size_bytes])
+        states: list[CopyState] = []
+        for disk in disks if ctimes_ns else ():
+            with disk.lock:
+                copies = disk.table.with_ctimes(user, ctimes_ns[0], ctimes_ns[-1])
+            states += states_of(disk, usable_among(copies, source))
+
         states = [state for state in states if state.record.volume == source.volume]
-        if states and source.volume:
-            self._search(states, wanted)
+        states.sort(key=lambda state: state.record.used_s, reverse=True)
+        self._search(states, ctimes_ns)
 
     def __bool__(self) -> bool:
         return bool(self._places)
 
-    def _search(self, states: Sequence[CopyState], wanted: Iterable[Entry]) -> None:
-        ctimes_ns = sorted([entry.ctime_ns for entry in wanted if entry.inode and entry.size_bytes])
+    def _search(self, states: Sequence[CopyState], ctimes_ns: Sequence[int]) -> None:
         is_wanted = set(ctimes_ns).__contains__
 
         # Only the segments without any wanted file count against the limit.

@@ -17,7 +17,7 @@ from itertools import groupby
 from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.logic.site import SITE_UID, Loan, Lot, is_shareable, may_share
 from swarmcache.directories.records.charges import entry_bytes
-from swarmcache.directories.records.record import Record, Scope
+from swarmcache.directories.records.record import CachedDirectory, Scope
 from swarmcache.directories.store.building.copy_states import CopyState, Matches
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
@@ -68,8 +68,7 @@ class SiteFiles:
         with disk.lock:
             self._copies = [
                 CopyState(disk, cached.record, cached.listing)
-                for cached in disk.all()
-                if is_site_copy(cached.record, source)
+                for cached in site_copies(disk, source)
             ]
 
         lenders: set[CopyState] = set()
@@ -175,10 +174,14 @@ class SiteFiles:
         return lot
 
 
-def is_site_copy(record: Record, source: DirectorySource) -> bool:
-    """Whether a copy may lend files to the user of a source directory."""
-    if os.geteuid() != SITE_UID:  # it could not check access, and its user could change the files
-        return False
-    if record.user.uid != SITE_UID or source.uid == SITE_UID:
-        return False
-    return record.home == source.home and record.scope is not Scope.EXTRACTION
+def site_copies(disk: Registry, source: DirectorySource) -> list[CachedDirectory]:
+    """The copies that may lend files to the user of a source directory."""
+    # Another daemon than root's could not check access, and its user could change the files.
+    if os.geteuid() != SITE_UID or source.uid == SITE_UID:
+        return []
+    return [
+        cached
+        for user in disk.table.users(SITE_UID)
+        for cached in disk.table.within(user)
+        if cached.record.home == source.home and cached.record.scope is not Scope.EXTRACTION
+    ]

@@ -17,17 +17,17 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain, product
+from itertools import chain, product, tee
 
 from swarmcache.directories.records.record import Record
-from swarmcache.directories.store.eviction import DirectoryEviction
+from swarmcache.directories.store.eviction import DirectoryEviction, Summary
 from swarmcache.directories.store.extraction import has_additions, outdate_extractions
 from swarmcache.directories.store.protection import Look
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import USES, Reason, Stays, Waiver, no_waiver
 from swarmcache.directories.views.view import tops_of_views
 from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
-from swarmcache.engine.store.eviction.refusals import Kept, refusal
+from swarmcache.engine.store.eviction.refusals import Kept
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.engine.store.space import Measure
@@ -80,6 +80,14 @@ class _Queue:
                     break
 
 
+class Shortage(NoSpace):
+    """A search has found too few victims. To say why takes a look at all copies, so that waits."""
+
+    def __init__(self, search: Search, shares: Shares) -> None:
+        super().__init__("eviction cannot free enough")
+        self.search, self.shares = search, shares
+
+
 class Search:
     """One search for victims. Methods are slow and raise LocalError.
 
@@ -116,17 +124,14 @@ class Search:
         self,
         wanted: int,
         shares: Shares,
-        why_young: str,
         skip: Collection[CopyId] = (),
-        user: str = "",
     ) -> list[Candidate]:
-        """Victims that free ``wanted``. Raises NoSpace, which tells ``user`` why not."""
-        others = list(_by_use(self.directories(), self._partials()))
-        _, _, old_bytes, old_count = self._index.kept(self.newest_s)
-        old = self._measure.of(old_bytes, old_count) + sum(other.freed_bytes for other in others)
+        """Victims that free ``wanted``. Raises Shortage."""
+        others, ahead = tee(_by_use(self.directories(), self._partials()))
+        missing = self._beyond_old(wanted, ahead)
         victims: list[Candidate] = []
         # If all of them together are not enough, skip the scan.
-        if self._marked_top() is not None or self._may_yield(wanted - old, shares):
+        if self._marked_top() is not None or self._may_yield(missing, shares):
             oldest_first = _by_use(self.replicas(with_users=bool(shares.above)), others)
             queues = [_Queue(oldest_first, wanted, CHOICE_MIN)]
             for above in shares.above:
@@ -139,9 +144,19 @@ class Search:
 
             victims = self._unused(queues, choose, skip)
         if not victims:
-            fair = "; the users above their share have too little that is idle"
-            raise refusal(self.kept(user), why_young, fair if shares.above else "")
+            raise Shortage(self, shares)
         return victims
+
+    def _beyond_old(self, wanted: int, others: Iterator[Candidate]) -> int:
+        """What the old replicas and the ``others`` cannot free. Reads only as many as it takes."""
+        page = next(self._index.eviction_pages(self.newest_s), [])
+        in_page = self._measure.of(sum(size_bytes for _, _, size_bytes in page), len(page))
+        missing = wanted - in_page
+        while missing > 0 and (other := next(others, None)):
+            missing -= other.freed_bytes
+        if missing > 0 and page:
+            missing -= self._measure.of(*self._index.kept(self.newest_s)[2:]) - in_page
+        return missing
 
     def for_limit(self, wanted: int, user: str, skip: Collection[CopyId] = ()) -> list[Candidate]:
         """Copies that lower a user's charge by ``wanted``. Raises NoSpace."""
@@ -167,8 +182,7 @@ class Search:
     def kept(self, user: str) -> Kept:
         """The node's usage as far as a refusal needs it, at a cost that no claim adds to.
 
-        Each byte counts once: a large file under the highest among its own reason and those of its
-        directories.
+        Each byte counts once, under the highest reason among the copies that have it.
         """
         young_bytes, pinned_bytes, old_bytes, old_count = self._index.kept(self.newest_s)
         claimed_bytes = self._index.totals()[1] - young_bytes - pinned_bytes - old_bytes
@@ -178,19 +192,21 @@ class Search:
         own_keys = self._disk.claims.keys_of(asker.job) if asker else set()
         own_claimed_bytes = self._disk.claims.marks.marked_bytes(user, own_keys)
 
-        summaries = self._directories.summaries()
-        ids = [cached.directory_id for cached in summaries]
-        stays = Stays(self._disk, self.newest_s, self.waiver).why(ids, self._in_use)
+        copies = {cached.directory_id: cached for cached in self._disk.all()}
+        stays = Stays(self._disk, self.newest_s, self.waiver).why(copies, self._in_use)
+        ranks: dict[CopyId, float] = {key: stay.reason for key, stay in stays.items()}
+        records = [cached.record for cached in copies.values()]
+        charges = self._disk.charges.of(records, lambda key: ranks.get(key, math.inf))
         reasons: dict[CopyId, Reason] = {}
-        for cached in summaries:
-            stay = stays[cached.directory_id]
-            reason = stay.reason
+        for (directory_id, cached), size in zip(copies.items(), charges, strict=True):
+            stay, record = stays[directory_id], cached.record
+            reason, added_bytes = stay.reason, min(record.added_bytes, size.size_bytes)
             if reason:
-                sizes[USES[reason]] += cached.own_bytes - cached.added_bytes
-                sizes[Use.ADDED] += cached.added_bytes
+                sizes[USES[reason]] += size.size_bytes - added_bytes
+                sizes[Use.ADDED] += added_bytes
             if reason is Reason.CLAIMED and asker and asker.job in stay.claimed_by:
-                own_claimed_bytes += cached.stored_bytes - cached.added_bytes
-            for version_id in self._directories.replicas_of(cached.directory_id):
+                own_claimed_bytes += size.size_bytes + record.large_bytes - added_bytes
+            for version_id in list(cached.kept):
                 reasons[version_id] = max(reason, reasons.get(version_id, reason))
 
         # The other old replicas stay if they were found open, or for a hold.
@@ -313,25 +329,25 @@ class Search:
 
     # --- candidates, least recently used first ------------------------------------------------
 
-    def directories(self, user: str | None = None) -> list[Candidate]:
+    def directories(self, user: str | None = None) -> Iterator[Candidate]:
         """The old cached directories, or a user's idle ones.
 
         Among the old ones, an unfinished copy ranks by the end of its build. Among a user's it
         ranks by its last use, since it must go before the young copies that a job may still open.
         """
-        newest_s = self.newest_s if user is None else self.idle_s
-        found = []
-        for cached in self._directories.summaries():
-            # With a waiver, ``_unused`` finds out whose claims it has.
-            as_seen = cached if self.waiver is no_waiver else replace(cached, claimed=False)
-            if user not in (None, cached.user) or not as_seen.may_go(newest_s):
-                continue
+
+        def candidate(cached: Summary) -> Candidate:
             freed = self._measure.of(cached.stored_bytes, cached.copies)
             copy = self._candidate(cached.directory_id, freed, cached.used_s, (cached.user,))
-            if user is None:
-                copy = replace(copy, last_used_s=max(cached.used_s, cached.aborted_s))
-            found.append(copy)
-        return sorted(found, key=lambda copy: copy.last_used_s)
+            return copy if user else replace(copy, last_used_s=max(cached.used_s, cached.aborted_s))
+
+        # With a waiver, ``_unused`` finds out whose claims a copy has.
+        even_claimed = self.waiver is not no_waiver
+        if user is None:
+            return map(candidate, self._directories.idle(self.newest_s, even_claimed=even_claimed))
+
+        idle = self._directories.idle(self.idle_s, user, even_claimed=even_claimed)
+        return map(candidate, idle)
 
     def _partials(self, user: str | None = None) -> list[Candidate]:
         """The idle partial files, or those of one user. None of them is young."""
@@ -549,7 +565,7 @@ class OutdatedCopies:
 
         The claim of a job counts even while that has no process, as between two steps.
         """
-        records = [cached.record for cached in self._disk.all() if cached.record.outdated]
+        records = [cached.record for cached in self._disk.extractions() if cached.record.outdated]
         newest_s = self._store.newest_evictable_s()
         return [
             record.directory_id

@@ -88,6 +88,7 @@ def test_overlapping_copies_are_charged_what_is_on_the_disk(open_cache, tmp_path
             cache = open_cache(killed=rng.random() < 0.5)
             cache.keep_limits()
         assert units(cache) == units_on_disk(tmp_path / "cache/me"), step
+        cache.trees.disks()[0].charges.check()
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["parent first", "part first"])

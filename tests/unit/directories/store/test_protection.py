@@ -7,7 +7,7 @@ import pytest
 from swarmcache.directories.records.record import directory_id
 from swarmcache.directories.store import protection
 from swarmcache.engine.layout.user_tree import User
-from tests.support.directories.cached_trees import ME, MIB, Tree, job_in, open_cache
+from tests.support.directories.cached_trees import ME, MIB, Link, Tree, job_in, open_cache
 
 __all__ = ["open_cache"]  # fixture
 
@@ -68,7 +68,7 @@ def pin(disk, key):
 def test_a_copy_that_is_kept_between_the_two_checks_is_not_seized(cache, disk, monkeypatch, keep):
     Tree("/data", {"file": b"1"}).get(cache)
 
-    def keep_after_first_check():
+    def keep_after_first_check(_):
         keep(disk, DATA)
         return {}
 
@@ -78,11 +78,25 @@ def test_a_copy_that_is_kept_between_the_two_checks_is_not_seized(cache, disk, m
     assert bool(disk.protection.seize(DATA, math.inf, even_pinned=True)) == (keep is pin)
 
 
-@pytest.mark.parametrize("keep", [hold, pin])
-def test_a_copy_that_a_kept_one_links_to_is_not_seized(cache, disk, monkeypatch, keep):
-    Tree("/data", {"file": b"1"}).get(cache)
+def link_in_snapshot(cache, target):
+    Tree("/other", {"link": Link(bytes(target))}).get(cache)
+
+
+def link_in_layer(cache, target):
+    directory = Tree("/other", {"pyvenv.cfg": b""}).get(cache) / ".swarmcache-env/bin"
+    directory.mkdir(parents=True)
+    (directory / "python").symlink_to(target)
+
+
+def link_in_former_layer(cache, target):
+    link_in_layer(cache, target)
     Tree("/other", {"file": b"1"}).get(cache)
-    monkeypatch.setattr(disk.protection, "linked", lambda _: [disk.get(DATA)])
+
+
+@pytest.mark.parametrize("link", [link_in_snapshot, link_in_layer, link_in_former_layer])
+@pytest.mark.parametrize("keep", [hold, pin])
+def test_a_copy_that_a_kept_one_links_to_is_not_seized(cache, disk, keep, link):
+    link(cache, Tree("/data", {"file": b"1"}).get(cache) / "file")
     keep(disk, OTHER)
 
     assert not disk.protection.seize(DATA, math.inf, even_pinned=False)

@@ -167,7 +167,7 @@ def test_a_site_copy_holds_only_its_current_large_files_also_after_a_restart(ope
 
     cache = open_cache()
 
-    held = cache.trees.holds.counts
+    held = cache.trees.holds.holders
     assert version_of(b"/d/same", same).version_id in held
     assert version_of(b"/d/changed", new).version_id in held
     assert version_of(b"/d/changed", old).version_id not in held

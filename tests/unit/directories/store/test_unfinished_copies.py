@@ -334,7 +334,7 @@ def test_an_unfinished_copy_holds_just_the_old_files_of_all_disks(
 
         cancelled_again(cache, old + young)
 
-        held = [name for name in old + young if cache.trees.holds.counts[clip(name).version_id]]
+        held = [name for name in old + young if clip(name).version_id in cache.trees.holds.holders]
         assert held == list("bcd")
         assert not cache.disks.all[0].store.hooks.streamed
 
@@ -363,7 +363,7 @@ def test_an_aborted_update_holds_the_new_files_of_a_copy_that_a_job_has(open_cac
 
     build.abort()
 
-    assert cache.trees.holds.counts[clip("a", b"y" * len(DATA)).version_id] == 1
+    assert len(cache.trees.holds.holders[clip("a", b"y" * len(DATA)).version_id]) == 1
 
 
 def test_min_age_protects_a_new_version_at_a_path_that_a_job_has_got(open_cache):
@@ -442,7 +442,10 @@ def test_a_file_that_arrives_after_the_abort_gives_way_as_a_single_copy(open_cac
 
     arrive_late(cache)
 
-    assert [cache.trees.holds.counts[clip(name).version_id] for name in "ab"] == [1, 0]
+    assert [len(cache.trees.holds.holders.get(clip(name).version_id, ())) for name in "ab"] == [
+        1,
+        0,
+    ]
     assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
 
 
