@@ -12,6 +12,7 @@ import stat
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -36,6 +37,8 @@ TIME_STEP_NS = 2 * 10**9
 TIMED_LINKS = (Kind.SYMLINK, Kind.FILE)
 QUERIED_MAX = 500  # version ids per query of the index
 _UNKNOWN = 0  # the stamp of a directory that has to be examined in any case
+_rights_of = attrgetter("mode", "group", "own_program", "executable")
+_attributes_of = attrgetter("st_mode", "st_uid", "st_gid")
 
 Examined = tuple[Entry, os.stat_result | None]  # with the status of its path
 Part = tuple[int, Collection[Entry]]  # the index of a segment, and entries of it
@@ -166,12 +169,16 @@ class CopyCheck:
         record = self._record
         owners = (os.geteuid(), record.user.uid)
         written_ns = self.written_ns(index) if written_ns is None else written_ns
-        attributes_of = self.attributes.by_rights
 
         statuses = self._files.statuses(record.root, entries)
         if not are_sealed(statuses, record.user, is_editable=self._files.modes.editable):
             self._unsealed.add(index)
 
+        plain = record.plain_among(entries)
+        if linked := [e.name for e, it in zip(entries, statuses, strict=True) if it and it.st_nlink > 1]:
+            plain -= replica_names(self._disk, record, linked).intersection(linked)
+
+        right_ones = None  # the last rights and attributes that agreed, as most files have the same
         untouched: list[Entry] = []
         rest: list[Examined] = []
         for entry, status in zip(entries, statuses, strict=True):
@@ -180,14 +187,17 @@ class CopyCheck:
                 and status.st_ctime_ns <= written_ns
                 and status.st_mtime_ns == entry.mtime_ns
                 and status.st_size == entry.size_bytes
-                and stat.S_ISREG(status.st_mode)
-                and attributes_of(entry).are_those_of(status)
-                and status.st_uid in owners
-                and status.st_nlink == 1
-                and entry.packed
-                and entry.name not in record.large_files
-                and not record.is_writable(entry.name)
+                and entry.name in plain
+                and (
+                    (found := (_rights_of(entry), _attributes_of(status))) == right_ones
+                    or (
+                        stat.S_ISREG(status.st_mode)
+                        and status.st_uid in owners
+                        and self.attributes.by_rights(entry).are_those_of(status)
+                    )
+                )
             ):
+                right_ones = found
                 untouched.append(entry)
             else:
                 rest.append((entry, status))
@@ -317,6 +327,12 @@ def are_sealed(statuses: Iterable[os.stat_result | None], user: User, *, is_edit
     if user.uid == 0 or is_editable:
         return False
     return all(each and (each.st_uid == 0 or is_directory(each)) for each in statuses)
+
+
+def replica_names(disk: Registry, record: Record, names: Collection[bytes]) -> set[bytes]:
+    """The names from the first to the last of these whose paths have a replica of any version."""
+    paths = disk.replicas.index.paths_between(*map(record.path_of, (min(names), max(names))))
+    return {path[len(record.root) + 1 :] for path in paths}
 
 
 def missing_large_files(

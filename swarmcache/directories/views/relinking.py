@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from swarmcache.directories.records.record import CachedDirectory, Record
-from swarmcache.directories.store.checks import Examined
+from swarmcache.directories.store.checks import Examined, replica_names
 from swarmcache.directories.store.extraction import mark_of
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles, is_directory
@@ -60,18 +60,14 @@ def relinking_segment(
 
 
 def _without_replicas(disk: Registry, record: Record, examined: list[Examined]) -> list[Examined]:
-    names = [entry.name for entry, _ in examined]
+    names = examined and replica_names(disk, record, [entry.name for entry, _ in examined])
     if not names:
         return examined
-    paths = disk.replicas.index.paths_between(*map(record.path_of, (min(names), max(names))))
-    if not paths:
-        return examined
-
-    def is_replica(entry: Entry, status: os.stat_result | None) -> bool:
-        path = record.path_of(entry.name)
-        return path in paths and bool(disk.editor.replica_at(path, status))
-
-    return [each for each in examined if not is_replica(*each)]
+    return [
+        (entry, status)
+        for entry, status in examined
+        if not (entry.name in names and disk.editor.replica_at(record.path_of(entry.name), status))
+    ]
 
 
 def small_files_of(record: Record, entries: Collection[Entry]) -> list[Entry]:

@@ -9,11 +9,13 @@ Invariant: a digest is given out only if the file's bytes were verified when the
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from bisect import bisect_left
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence, Set
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import groupby
 from typing import NamedTuple
 
@@ -30,7 +32,7 @@ from swarmcache.directories.store.file_digests import (
 )
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
-from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, packed_among
+from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, encode_segment, packed_among
 from swarmcache.values.ids import DirectoryId
 from swarmcache.values.paths import is_within
 
@@ -86,13 +88,13 @@ class CopyState:
         return version.version_id == record.snapshot_id
 
     def files_at(self, paths: list[bytes]) -> Iterator[tuple[bytes, Entry]]:
-        """Yield the path and entry of each small file of this state among the sorted ``paths``."""
+        """Yield the path and entry of each written small file among the sorted ``paths``."""
         prefix = os.path.join(self.record.root, b"")
         after_prefix = prefix[:-1] + b"0"  # "0" follows "/", so this sorts after all paths below
         below_root = paths[bisect_left(paths, prefix) : bisect_left(paths, after_prefix)]
         names = [path.removeprefix(prefix) for path in below_root]
 
-        for entry in self.listing.get_all(names):
+        for entry in self.listing.get_all(names, self.record.checksums):
             file = self.listing.get(entry.target) if entry.kind is Kind.HARD_LINK else entry
             if file is not None and file.packed:
                 yield prefix + entry.name, file
@@ -103,6 +105,8 @@ class CopyState:
             # Nodes may spell the name of one export in different ways.
             entries = [entry for entry in entries if source.aliased and entry.is_self_identifying]
 
+        first_ns, last_ns = self._ctime_span  # it tells most changed files without any decoding
+        entries = [entry for entry in entries if first_ns <= entry.ctime_ns <= last_ns]
         if self.record.root == source.root:  # a shortcut, for the many files of an update
             found, entries = self._equal_among(entries)
             yield from found
@@ -110,6 +114,10 @@ class CopyState:
         pairs = self._same_files(source.root, entries)
         for index, some in groupby(pairs, lambda pair: self.listing.index_of(pair[1].name)):
             yield Matches(index, list(some))
+
+    @cached_property
+    def _ctime_span(self) -> tuple[float, float]:
+        return self.record.ctime_span or (-math.inf, math.inf)
 
     def _equal_among(self, entries: Sequence[Entry]) -> tuple[list[Matches], list[Entry]]:
         """Split sorted entries into those that this state has exactly so, and the others."""
@@ -122,12 +130,15 @@ class CopyState:
         if last - first > len(entries):  # a sparse list, which needs few of these segments
             return found, others
 
-        for index in range(max(first, 0), last + 1):
-            theirs = self.listing.segment(index).get
-            equal = [(entry, entry) for entry in others if theirs(entry.name) == entry]
+        for index in filter(self.record.checksums.__contains__, range(first, last + 1)):
+            theirs, candidates, equal, others = self.listing.segment(index).get, others, [], []
+            for entry in candidates:
+                if theirs(entry.name) == entry:
+                    equal.append((entry, entry))
+                else:
+                    others.append(entry)
             if equal:
                 found.append(Matches(index, equal))
-                others = [entry for entry in others if theirs(entry.name) != entry]
         return found, others
 
     def _same_files(self, root: bytes, entries: Sequence[Entry]) -> Iterator[tuple[Entry, Entry]]:
@@ -191,17 +202,18 @@ class Unfinished:
     """A segment of which a copy has some small files. Their ``digests`` are concatenated.
 
     ``lacking``: the others, each with its place among the digests. ``examined_ns``: when the kept
-    files were found intact; 0 if there are none. ``from_parts``: see ``KeptFiles``.
+    files were found intact; 0 if there are none. ``changed``: the encoded entries of those that it
+    lacked, and of ``KeptFiles.from_parts``.
     """
 
     digests: bytearray
     lacking: dict[bytes, int]
+    changed: bytes
     examined_ns: int = 0
     unpacked: set[bytes] = field(default_factory=set)  # all that are not kept
-    from_parts: set[bytes] = field(default_factory=set)
 
     @classmethod
-    def of(cls, files: Sequence[Entry], kept: Digests, examined_ns: int = 0) -> Unfinished:
+    def of(cls, files: Sequence[Entry], kept: Digests, examined_ns: int = 0, from_parts: Set[bytes] = frozenset()) -> Unfinished:
         """``files``: all those of the segment's pack."""
         digests = bytearray().join([kept.get(file.name, _NO_DIGEST) for file in files])
         lacking = {
@@ -209,7 +221,8 @@ class Unfinished:
             for place, file in enumerate(files)
             if file.name not in kept
         }
-        return cls(digests, lacking, examined_ns, set(lacking))
+        changed = [file for file in files if file.name in lacking or file.name in from_parts]
+        return cls(digests, lacking, encode_segment(changed), examined_ns, set(lacking))
 
     def add(self, name: bytes, digest: bytes) -> None:
         """Note that a file is written."""

@@ -26,6 +26,7 @@ from swarmcache.engine.wire.snapshot import (
     PackedFile,
     Segment,
     Snapshot,
+    decode_segment,
     packed_among,
 )
 from swarmcache.values.ids import Digest, VersionId
@@ -64,12 +65,11 @@ class WrittenFiles:
 
         ``or_from_parts``: also those that only a list or a subdirectory has supplied.
         """
-        files = packed_among(self._snapshot.segments[index].entries())
         unfinished = self._plan.unfinished.get(index)
         if unfinished is None:
-            return files
-        also = unfinished.from_parts if or_from_parts else ()
-        return [file for file in files if file.name in unfinished.lacking or file.name in also]
+            return packed_among(self._snapshot.segments[index].entries())
+        files = decode_segment(unfinished.changed)
+        return [file for file in files if or_from_parts or file.name in unfinished.lacking]
 
     def to_write(self, pack: PackAt, files: list[PackedFile]) -> list[PackedFile]:
         """Those files of a pack that are neither kept nor replicas."""
