@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -96,6 +96,43 @@ class Common:
         return sum(found, NOTHING)
 
 
+class Totals:
+    """Running totals of charges by user. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._charges: dict[Hashable, Usage] = {}
+        self._totals: dict[str, Usage] = {}
+
+    def set(self, key: Hashable, user_name: str, size: Size) -> None:
+        """Replace the charge of a copy or a view. One that is gone is charged ``NOTHING``."""
+        with self._lock:
+            if former := self._charges.pop(key, None):
+                self._add(former[0], -former[1], -former[2])
+            if size.inodes or size.size_bytes:
+                self._charges[key] = (user_name, copies_for(size.inodes), size.size_bytes)
+                self._add(*self._charges[key])
+
+    def _add(self, name: str, copies: int, size_bytes: int) -> None:
+        _, all_copies, all_bytes = self._totals.pop(name, (name, 0, 0))
+        if all_copies + copies or all_bytes + size_bytes:
+            self._totals[name] = (name, all_copies + copies, all_bytes + size_bytes)
+
+    def usage(self) -> list[Usage]:
+        with self._lock:
+            return list(self._totals.values())
+
+    def check(self, charges: Iterable[tuple[str, Size]]) -> None:
+        """Compare the totals with the sum of these charges."""
+        copies: Counter[str] = Counter()
+        sizes_bytes: Counter[str] = Counter()
+        for name, size in charges:
+            copies[name] += copies_for(size.inodes)
+            sizes_bytes[name] += size.size_bytes
+        recount = {(name, copies[name], sizes_bytes[name]) for name in copies + sizes_bytes}
+        assert set(self.usage()) == recount, "the running totals differ from a recount"
+
+
 class Charges:
     """Computes the charge of each copy on one disk.
 
@@ -116,8 +153,7 @@ class Charges:
         self._stale: set[DirectoryId] = set()  # the copies that ``usage`` must count again
         self._overlaps = Overlaps(self._stale)
         self._ledger = Ledger()
-        self._in_totals: dict[DirectoryId, Usage] = {}
-        self._totals: dict[str, Usage] = {}
+        self._totals = Totals()
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -142,27 +178,24 @@ class Charges:
     def usage(self) -> list[Usage]:
         """Each user's total. Only the copies that have changed or are busy are counted again."""
         with self._lock:
+            lent = self._ledger.standing_discounts()
             for key in list(self._stale):
-                if former := self._in_totals.pop(key, None):
-                    _add_usage(self._totals, former, -1)
                 cached = self._copies.get(key)
                 if cached is None or not cached.busy:  # before its record is read
                     self._stale.remove(key)
-                if cached is not None:
-                    self._in_totals[key] = self._usage_of(cached.record)
-                    _add_usage(self._totals, self._in_totals[key])
-            return list(self._totals.values())
-
-    def _usage_of(self, record: Record) -> Usage:
-        size = self._charge(record, self._ledger.standing_discounts())
-        return record.user.name, copies_for(size.inodes), size.size_bytes
+                if cached is None:
+                    self._totals.set(key, "", NOTHING)
+                else:
+                    self._totals.set(
+                        key, cached.record.user.name, self._charge(cached.record, lent)
+                    )
+            return self._totals.usage()
 
     def check(self) -> None:
         """Compare the running totals with a recount, while no other thread changes a copy."""
-        recount: dict[str, Usage] = {}
-        for cached in self._copies.values():
-            _add_usage(recount, self._usage_of(cached.record))
-        assert sorted(self.usage()) == sorted(recount.values()), "the totals differ from a recount"
+        records = [cached.record for cached in self._copies.values()]
+        self.usage()
+        self._totals.check(zip([it.user.name for it in records], self.of(records), strict=True))
         self._overlaps.check()
 
     def exclusive(self, record: Record) -> Size:
@@ -339,14 +372,6 @@ class Charges:
         with self._lock:
             found = self._by_root[sharer.record.user].overlapping(sharer.record.root)
         return [other for other in found if other.directory_id != sharer.directory_id]
-
-
-def _add_usage(totals: dict[str, Usage], usage: Usage, sign: int = 1) -> None:
-    name, copies, size_bytes = usage
-    _, all_copies, all_bytes = totals.pop(name, (name, 0, 0))
-    total = (name, all_copies + sign * copies, all_bytes + sign * size_bytes)
-    if any(total[1:]):
-        totals[name] = total
 
 
 def _counted(record: Record) -> Size:

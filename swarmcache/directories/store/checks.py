@@ -175,7 +175,9 @@ class CopyCheck:
             self._unsealed.add(index)
 
         plain = record.plain_among(entries)
-        if linked := [e.name for e, it in zip(entries, statuses, strict=True) if it and it.st_nlink > 1]:
+        if linked := [
+            e.name for e, it in zip(entries, statuses, strict=True) if it and it.st_nlink > 1
+        ]:
             plain -= replica_names(self._disk, record, linked).intersection(linked)
 
         right_ones = None  # the last rights and attributes that agreed, as most files have the same

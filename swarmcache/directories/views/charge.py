@@ -10,16 +10,17 @@ measurement that began after the files had lost their former names.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 
 
 class ViewCharge:
-    """The charge of a view. Thread-safe."""
+    """The charge of a view. Thread-safe. ``on_change`` is told of each new ``total``."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_change: Callable[[Size], None] = lambda _: None) -> None:
+        self._on_change = on_change
         self._lock = threading.Lock()
         self._measured = NOTHING  # with what requests have added since
         self._measured_linked = NOTHING
@@ -43,19 +44,25 @@ class ViewCharge:
         with self._lock:
             return self._inherited != NOTHING and self._begun == self._ended
 
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        with self._lock:
+            yield
+            self._on_change(self._measured + self._inherited)
+
     def add(self, size: Size) -> None:
         """Count what a request has put into the view."""
-        with self._lock:
+        with self._changing():
             self._measured += size
 
     def clear(self) -> None:
-        with self._lock:
+        with self._changing():
             self._measured = self._measured_linked = self._inherited = NOTHING
 
     @contextmanager
     def inheriting(self, size: Size) -> Iterator[None]:
         """Count files of the view from now on, which lose their other names during the block."""
-        with self._lock:
+        with self._changing():
             self._inherited += size
             self._begun += 1
         try:
@@ -71,7 +78,7 @@ class ViewCharge:
 
     def end_measurement(self, mark: int, total: Size, linked: Size) -> None:
         """Take the result. ``linked``: the part of the ``total`` for files with several names."""
-        with self._lock:
+        with self._changing():
             has_seen_all = mark == self._begun
             seen = self._inherited if has_seen_all else total - self._measured
             self._inherited -= seen

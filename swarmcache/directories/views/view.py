@@ -7,10 +7,12 @@ import stat
 import threading
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
+from functools import lru_cache, partial
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
+from swarmcache.directories.records.charges import Totals
 from swarmcache.directories.records.given import PagedLedger
-from swarmcache.directories.records.record import CachedDirectory, Scope
+from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles, is_directory
 from swarmcache.directories.views.charge import ViewCharge
@@ -24,10 +26,11 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.system.files.disk_calls import Stamp
 from swarmcache.values.ids import DirectoryId, VersionId
-from swarmcache.values.locations import KILLED_PREFIX
+from swarmcache.values.locations import EXTRACTIONS_ROOT, KILLED_PREFIX
 from swarmcache.values.views import behind_view, view_of
 
 _PROGRESS_ENTRIES = 512
+_LISTED_MAX = 64  # the directories whose listings a removal keeps, since it returns to parents
 
 
 class View:
@@ -37,10 +40,10 @@ class View:
     ``charge`` is then measured again, and the removal of the view makes the daemon read its files.
     """
 
-    def __init__(self, disk: Registry, user: User, top: bytes) -> None:
+    def __init__(self, disk: Registry, user: User, top: bytes, totals: Totals) -> None:
         self.user, self.top = user, top
         self.lock = threading.Lock()
-        self.charge = ViewCharge()
+        self.charge = ViewCharge(partial(totals.set, (user, top), user.name))
         self.given = PagedLedger()
         self.measure_at_s = 0.0
         self.replicas: dict[int, VersionId] = {}  # those that it has links to, by inode
@@ -54,14 +57,10 @@ class View:
     ) -> None:
         """Remove everything in the view but the ``kept`` paths. The view itself stays."""
         with self._disk.files(self.user) as shared:
-            for cached in self._disk.all():
-                record = cached.record
-                if record.user != self.user:
-                    continue
-                if record.scope is Scope.EXTRACTION:
-                    self._unlink_extraction(cached, files, shared, on_progress, kept)
-                elif record.directory_id in self.trees:
-                    self._unlink_small_files(cached, files, shared, on_progress, kept)
+            for cached in self._disk.table.within(self.user, EXTRACTIONS_ROOT):
+                self._unlink_extraction(cached, files, shared, on_progress, kept)
+            for cached in filter(None, map(self._disk.get, sorted(self.trees))):
+                self._unlink_small_files(cached, files, shared, on_progress, kept)
 
         self.empty_directory(files, self.top, on_progress, kept)
         self.replicas, self.trees, self.given = {}, set(), PagedLedger()
@@ -88,15 +87,17 @@ class View:
         kept: Container[bytes],
     ) -> None:
         record, listing = cached.record, cached.listing
+        inodes_in = lru_cache(_LISTED_MAX)(partial(_inodes_in, files))
         for index in range(len(listing.firsts)):
             on_progress()
             entries = small_files_of(record, listing.segment(index).values())
             with relinking_segment(self._disk, cached, record, index, entries, shared) as small:
-                own = files.statuses(self.top + record.root, [entry for entry, _ in small])
-                for (entry, status), own_status in zip(small, own, strict=True):
+                top = self.top + record.root + b"/"
+                for entry, status in small:
+                    parent, _, name = (path := top + entry.name).rpartition(b"/")
                     # Any other file may be a replica that the shared copy no longer has.
-                    is_shared = status and own_status and os.path.samestat(status, own_status)
-                    if is_shared and (path := self.top + record.path_of(entry.name)) not in kept:
+                    is_shared = status and (name, status.st_ino) in inodes_in(parent)
+                    if is_shared and path not in kept:
                         files.unlink(path)
 
     def empty_directory(
@@ -156,7 +157,7 @@ class View:
                 directory = pending.pop()
                 shared_entries = _inodes_in(shared, directory.removeprefix(self.top))
                 for name, _ in _inodes_in(files, directory) - shared_entries:
-                    path = directory + b"/" + os.fsencode(name)
+                    path = directory + b"/" + name
                     if (status := files.status(path)) is None:
                         continue
                     size = self._size_of(path, status)
@@ -190,8 +191,10 @@ def tops_of_killed(files: UserFiles) -> list[bytes]:
     return sorted(top for top in tops if is_directory(files.status(top)))
 
 
-def _inodes_in(files: UserFiles, directory: bytes) -> set[tuple[str, int]]:
+def _inodes_in(files: UserFiles, directory: bytes) -> set[tuple[bytes, int]]:
     """The name and inode of each entry, which costs no call per file; none if it is unreachable."""
     with suppress(OSError), os.scandir(files.directory(directory)) as entries:
-        return {(entry.name, entry.inode()) for entry in entries}
+        inodes = {entry.name: entry.inode() for entry in entries}
+        names = os.fsencode("/".join(inodes)).split(b"/")  # in one call
+        return set(zip(names, inodes.values(), strict=False))
     return set()

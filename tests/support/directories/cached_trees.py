@@ -148,8 +148,9 @@ def reopening(path):
 
     try:
         yield reopen
-        for disk in (disk for cache in opened for disk in cache.trees.disks()):
-            disk.charges.check()
+        for disk in (disk for cache in opened for disk in cache.disks.in_use):
+            disk.registry.charges.check()
+            disk.views.check()
     finally:
         for cache in opened:
             cache.close()

@@ -32,7 +32,13 @@ from swarmcache.directories.store.file_digests import (
 )
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
-from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, encode_segment, packed_among
+from swarmcache.engine.wire.snapshot import (
+    DirectorySource,
+    Entry,
+    Kind,
+    encode_segment,
+    packed_among,
+)
 from swarmcache.values.ids import DirectoryId
 from swarmcache.values.paths import is_within
 
@@ -213,7 +219,13 @@ class Unfinished:
     unpacked: set[bytes] = field(default_factory=set)  # all that are not kept
 
     @classmethod
-    def of(cls, files: Sequence[Entry], kept: Digests, examined_ns: int = 0, from_parts: Set[bytes] = frozenset()) -> Unfinished:
+    def of(
+        cls,
+        files: Sequence[Entry],
+        kept: Digests,
+        examined_ns: int = 0,
+        from_parts: Set[bytes] = frozenset(),
+    ) -> Unfinished:
         """``files``: all those of the segment's pack."""
         digests = bytearray().join([kept.get(file.name, _NO_DIGEST) for file in files])
         lacking = {

@@ -5,15 +5,22 @@ import os
 import subprocess
 import sys
 import time
+from functools import lru_cache
 
 import pytest
 
+from swarmcache.directories.records import record
 from swarmcache.directories.store import open_paths
+from swarmcache.directories.store.building.local_files import LocalFiles
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.wire import snapshot
 from swarmcache.system import procfs
 from testbed.box import wait_until
+from tests.support.directories import cached_trees
 from tests.support.directories.cached_trees import ME, MIB, Tree, content, job_in, open_cache, store
 from tests.support.directories.costs import FILES, CallsOnFiles
+from tests.support.run.views import Job
 from tests.support.watched_disk import watched
 
 __all__ = ["open_cache"]  # fixture
@@ -45,6 +52,40 @@ def test_an_update_examines_the_files_of_other_packs_once_and_charges_them(open_
     updated, new = (each.record for each in cache.trees.disks()[0].all())
     assert (updated.stored_bytes, updated.inodes) == (new.stored_bytes, new.inodes)
     assert new.inodes > len(FILES) and new.stored_bytes > 512 * len(FILES)
+
+
+def test_an_update_of_every_segment_decodes_the_snapshots_a_few_times(open_cache, monkeypatch):
+    monkeypatch.setattr(record, "_decoded", lru_cache(8)(record._decoded.__wrapped__))
+    monkeypatch.setattr(snapshot, "_LOW_RANK", 2**32 // 20)
+    monkeypatch.setattr(cached_trees, "_ctime", len)  # a changed file is newer than all others
+    cache, files = open_cache(), {f"file{number:03}": b"1" for number in range(300)}
+    Tree("/d", files).get(cache)
+    segments = Tree("/d", files).snapshot.segments
+    later = Tree("/d", files | {each.first_name.decode(): b"22" for each in segments})
+
+    decoded, decode = [], snapshot._decode_with_sparse
+
+    def counting(compressed):
+        decoded.extend((result := decode(compressed))[0])
+        return result
+
+    monkeypatch.setattr(snapshot, "_decode_with_sparse", counting)
+    build = later.begin(cache)
+    local = LocalFiles(cache.trees.disks(), later.source, ME, ())
+    for index in build.segments:
+        lacking = build.written.lacking(index)
+        assert not local.names_among(later.snapshot.segments[index], lacking)
+    assert 2 * len(files) <= len(decoded) < 2.5 * len(files)  # the old one and the new one
+    build.abort()
+
+
+def test_a_check_beside_a_jobs_tree_does_not_look_up_each_file(open_cache, monkeypatch):
+    cache, tree = open_cache(), Tree("/d", FILES)
+    tree.get(cache)
+    Job(cache).link("/d")
+    monkeypatch.delattr(CacheIndex, "versions_of")
+
+    assert tree.is_hit(cache, exact=True)
 
 
 def test_an_update_restores_an_edit_in_a_pack_that_has_not_changed(open_cache):

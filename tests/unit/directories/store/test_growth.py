@@ -32,6 +32,7 @@ def add_kept_copies(cache, top="/other"):
 
 def growth(cache, action, top="/other"):
     """The further calls of an action for each further copy."""
+    Tree("/first", {"file": b"1"}).get(cache)
     action(0)
     before = python_calls(lambda: action(1))
     add_kept_copies(cache, top)
