@@ -155,9 +155,15 @@ class Stays:
         """The running jobs that have got each of these directories, or one that links to it."""
         disks = {disk.protection: disk for disk in (self._disk, *self._disk.holds.disks)}
 
-        def running(protection: Protection, cached: CachedDirectory) -> Set[Job]:
-            disk = disks.get(protection, self._disk)
-            jobs = self._claimants(disk, cached.record.user, cached.record.claim_key)
-            return disk.claims.running_among(jobs) if jobs else jobs
+        def claims(protection: Protection, cached: CachedDirectory) -> list[tuple[Registry, Job]]:
+            disk, record = disks.get(protection, self._disk), cached.record
+            return [(disk, job) for job in self._claimants(disk, record.user, record.claim_key)]
 
-        return self._disk.protection.keepers(asked, running)
+        found = self._disk.protection.keepers(asked, claims)
+        every = set().union(*found.values())
+        running = {  # all at once, since a job that has ended takes a scan of the processes
+            (disk, job)
+            for disk in {disk for disk, _ in every}
+            for job in disk.claims.running_among({job for its, job in every if its is disk})
+        }
+        return {key: {job for _, job in pairs & running} for key, pairs in found.items()}

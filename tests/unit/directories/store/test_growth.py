@@ -93,6 +93,17 @@ def test_a_search_describes_only_the_oldest_directories(open_cache, monkeypatch)
     assert python_calls(lambda: next(search.directories())) < 10 * OTHERS
 
 
+def test_the_jobs_of_many_directories_are_examined_together(open_cache):
+    cache, examined = open_cache(), []
+    add_kept_copies(cache)
+    cache.hooks.running_among = lambda jobs: examined.append(len(jobs)) or set()
+
+    stays = cache.why([cached.directory_id for cached in cache.trees.disks()[0].all()])
+
+    assert not any(stay.claimed_by for stay in stays.values())
+    assert list(filter(None, examined)) == [OTHERS]
+
+
 def test_a_refusal_still_names_what_keeps_the_directories(open_cache):
     cache = open_cache(room_mib=8)
     add_kept_copies(cache)
