@@ -466,8 +466,8 @@ BUGS = (
     # --- batches of small files -------------------------------------------------------------------
     PlantedBug(
         "the files of a batch are not announced",
-        "engine.logic.node.batched_files:BatchedFiles.fetch_ended",
-        "self._session.send(control.Replicas(event.version_ids), effects)",
+        "engine.logic.node.batched_files:BatchedFiles.close_group",
+        "self._session.send(control.Replicas(arrived), effects)",
         "pass",
     ),
     PlantedBug(
@@ -477,13 +477,7 @@ BUGS = (
         "pass",
     ),
     PlantedBug(
-        "a distrusted peer is asked for small files",
-        "engine.logic.node.batches:Batches.holders_received",
-        "node in distrusted or node in batch.avoided",
-        "False",
-    ),
-    PlantedBug(
-        "a busy holder is not asked again",
+        "files that another group brings are not asked for again",
         "engine.logic.node.batches:Batches._advance",
         "batch.query is None and now_s >= batch.ask_at_s",
         "False",

@@ -68,18 +68,13 @@ class Clients:
         """Start a job at this time."""
         self._cluster.engine.at(at_s, self.want, client)
 
-    def want_together_at(
-        self, at_s: float, node: Node, paths: Sequence[bytes], *, grouped: bool = True
-    ) -> None:
-        """At this time, start a job that requests files as a batch.
+    def want_together_at(self, at_s: float, node: Node, paths: Sequence[bytes]) -> None:
+        """At this time, start a job that requests files as a batch."""
+        self._cluster.engine.at(at_s, self._want_together, (node, paths))
 
-        Without ``grouped`` it is a stream, such as ``iter_files``, whose files form no group.
-        """
-        self._cluster.engine.at(at_s, self._want_together, (node, paths, grouped))
-
-    def _want_together(self, wanted: tuple[Node, Sequence[bytes], bool]) -> None:
+    def _want_together(self, wanted: tuple[Node, Sequence[bytes]]) -> None:
         """Like the real client, request singly what the batch does not deliver."""
-        node, paths, grouped = wanted
+        node, paths = wanted
         if node.lost:
             return
         self._requests += 1
@@ -91,7 +86,7 @@ class Clients:
             if version.version_id not in node.disk.replicas
         ]
         if node.alive and missing:
-            self._cluster.want_files(node, missing, self._requests, grouped=grouped)
+            self._cluster.want_files(node, missing, self._requests)
         else:
             self._answered_together(node, self._requests)
 

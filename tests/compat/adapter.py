@@ -21,15 +21,14 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
 from swarmcache.engine.net import lifecycle
-from swarmcache.engine.net.chunk_connections import Connection
-from swarmcache.engine.net.data import ABSENT, BUSY, ERROR, OK, RESPONSE, ChunkRequest, FilesRequest
-from swarmcache.engine.net.encrypted_data import send_encrypted
+from swarmcache.engine.net.data import ABSENT, BUSY, ERROR, OK, RESPONSE, ChunkRequest
 from swarmcache.engine.store.eviction.aliases import remove_dangling_aliases
 from swarmcache.engine.store.lease_journal import LeaseJournal
 from swarmcache.engine.wire import control, local, noise, relay, status
 from swarmcache.engine.wire import directories as trees
 from swarmcache.engine.wire.auth import Acceptor, ClusterKey, Initiator, Keyring, Release
 from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.engine.wire.records import TAG_BYTES, record_slices
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.inputs.archives.variants import extraction_name
 from swarmcache.inputs.buckets import objects, urls
@@ -239,32 +238,24 @@ def fixed_ephemeral_keys():
     return mock.patch.object(noise, "Handshake", fixed)
 
 
-def skip_to_record(records, number):
-    """Continue as if this many records had been sent."""
-    records._send._n = number
+def skip_bytes(ciphers, size_bytes):
+    """Continue as if messages of this size had been sent."""
+    ciphers._send._used_bytes = size_bytes
 
 
-def sent_files_request(keys):
-    """What a client writes to a data connection to ask for two small files."""
-    sent = bytearray()
-    connection = Connection(mock.Mock(send=lambda data: sent.extend(data) or len(data)), None)
-    connection._keys = keys
-    connection.request(FilesRequest(bytes(range(64))))
-    return bytes(sent)
-
-
-def sent_response_data(records, data):
+def sent_response_data(ciphers, data, section_bytes):
     """What a server writes to an encrypted data connection after the header of a response."""
     sent = bytearray()
-    send_encrypted(records, len(data), lambda at, part: data[at : at + len(part)], sent.extend)
+    for record in record_slices(len(data), section_bytes):
+        sealed = memoryview(bytearray(len(data[record]) + TAG_BYTES))
+        ciphers.seal_record(data[record], sealed)
+        sent += sealed
     return bytes(sent)
 
 
 def data_plane_frames():
     return {
-        "chunk_request": ChunkRequest(bytes(range(32)), 3, 5).encode(),
-        "run_request": ChunkRequest(bytes(range(32)), 3, 70_000, 9).encode(),
-        "files_request": FilesRequest(bytes(range(64))).encode(),
+        "span_request": ChunkRequest(bytes(range(32)), 3, 70_000, 9, 1 << 20).encode(),
         "ok": RESPONSE.pack(OK, 262144),
         "absent": RESPONSE.pack(ABSENT, 0),
         "busy": RESPONSE.pack(BUSY, 0),

@@ -8,8 +8,9 @@ from swarmcache.errors import EncryptionMismatch
 from tests.compat import adapter, wire
 
 MODES = ("off", "prefer", "require")
-# Around the end of a record, and longer than what the data plane encrypts at a time.
-PAYLOAD_BYTES = (0, 65_518, 65_519, 65_520, 400_000)
+# Around the end of a Noise message, and longer than a section of several records.
+PAYLOAD_BYTES = (0, 65_518, 65_519, 65_520, 10_000_000)
+SECTION_BYTES = 9 << 20
 
 
 def _shake_hands(modes):
@@ -22,7 +23,7 @@ def _shake_hands(modes):
     return *sides, frames
 
 
-def _records():
+def _ciphers():
     """The initiator's end of a new encrypted connection."""
     return _shake_hands(("require", "require"))[0].session_keys()
 
@@ -46,17 +47,17 @@ def handshakes():
 
 def records():
     """Long payloads are given by their digests."""
-    found = {"files_request": adapter.sent_files_request(_records())}
+    found = {}
     for size_bytes in PAYLOAD_BYTES:
         payload = blake3(b"").digest(size_bytes)
-        found[f"message of {size_bytes}"] = blake3(_records().seal(payload)).digest()
-        sent = adapter.sent_response_data(_records(), payload)
+        found[f"message of {size_bytes}"] = blake3(_ciphers().seal(payload)).digest()
+        sent = adapter.sent_response_data(_ciphers(), payload, SECTION_BYTES)
         found[f"response of {size_bytes}"] = blake3(sent).digest()
-    # Both ends change the key after a number of records, without a signal.
-    end = _records()
-    for number in (1 << power for power in range(16, 24)):
-        adapter.skip_to_record(end, number)
-        found[f"record {number}"] = end.seal(b"message")
+    # Both ends change the key after a number of bytes, without a signal.
+    for power in range(34, 39):
+        end = _ciphers()
+        adapter.skip_bytes(end, 1 << power)
+        found[f"after {1 << power} bytes"] = end.seal(b"message")
     return found
 
 

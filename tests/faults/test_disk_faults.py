@@ -28,6 +28,7 @@ from tests.support.disk_helpers import (
     a_file,
     install_together,
     open_cache,
+    served_files,
     small_file,
     write,
 )
@@ -148,8 +149,7 @@ class DaemonRun:
             cache.lookups.lookup(version, users[0])
         install_together(cache, files, users)
         served = {
-            each.version_id: each
-            for each in cache.serving.read_files([v.version_id for v, _ in files])
+            each.version_id: each for each in served_files(cache, [v.version_id for v, _ in files])
         }
         for file in files:
             version, _ = file

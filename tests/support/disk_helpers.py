@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import sqlite3
@@ -9,7 +10,7 @@ import subprocess
 import sys
 import textwrap
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -188,3 +189,17 @@ def run_as(uid: int, *command: str | Path) -> subprocess.CompletedProcess[bytes]
     return subprocess.run(
         command, user=uid, group=uid, extra_groups=[], capture_output=True, check=False
     )
+
+
+def served_files(cache: CacheDir, version_ids: Iterable[bytes]) -> list[SmallFile]:
+    """What a peer gets of these files, each of one chunk."""
+    served = []
+    for version_id in version_ids:
+        source = cache.serving.open_source(version_id)
+        if source is None:
+            continue
+        with contextlib.closing(source):
+            data = os.pread(source.fd, source.layout.size_bytes, 0)
+        if manifest := cache.serving.manifest(version_id):
+            served.append(SmallFile(version_id, b"".join(manifest.digests), data))
+    return served

@@ -15,7 +15,7 @@ from typing import Annotated
 
 from msgspec import Struct, field
 
-from swarmcache.chunks import choose_chunk_size
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, choose_chunk_size
 from swarmcache.engine.config.parsers import (
     DAEMON_PORT,
     NEVER,
@@ -263,12 +263,13 @@ class TransferSettings(Settings, frozen=True, kw_only=True, forbid_unknown_field
     chunk_size_bytes: Annotated[int | None, or_none(parse_chunk_size, "auto")] = field(
         name="chunk_size", default=None
     )
-    """The size of the chunks in which nodes exchange a file. `auto` aims at 640 chunks per file,
-    with a multiple of 128 KiB between 256 KiB and 16 MiB. Nodes exchange a file only if they use
+    """The size of the chunks in which nodes exchange a file above 16 MiB. `auto` aims at 640 chunks
+    per file, with a multiple of 128 KiB between 256 KiB and 16 MiB. Smaller files always have
+    chunks of 256 KiB, so that several can share [one
+    transfer](../internals/torrents.md#batches-and-groups). Nodes exchange a file only if they use
     the same chunk size, so permanent daemons and the jobs of one `--share` must all have the same
     value. Copies that were made with a former size are still used on their nodes, but are no longer
-    sent to peers. With any value but `auto`, nodes do not combine several files into [one
-    transfer](../internals/torrents.md#batches-and-groups).
+    sent to peers.
     """
 
     buffers_max_bytes: Annotated[int, parse_buffers] = field(name="buffers_max", default=256 << 20)
@@ -279,7 +280,10 @@ class TransferSettings(Settings, frozen=True, kw_only=True, forbid_unknown_field
 
     def cut_bytes(self, size_bytes: int) -> int:
         """Return the chunk size for a file of this size."""
-        return self.chunk_size_bytes or choose_chunk_size(size_bytes)
+        may_be_grouped = size_bytes <= CHUNK_SIZE_MAX_BYTES
+        if may_be_grouped or self.chunk_size_bytes is None:
+            return choose_chunk_size(size_bytes)
+        return self.chunk_size_bytes
 
 
 class GossipSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -25,7 +25,7 @@ from aiohttp import web
 from swarmcache.engine.net.http import mark_authenticated
 from swarmcache.engine.wire.auth import NONCE_BYTES, Acceptor, Initiator, Keyring, Purpose
 from swarmcache.engine.wire.control import MESSAGE_MAX_BYTES, NodeAddress, Refused, encode
-from swarmcache.engine.wire.records import Records
+from swarmcache.engine.wire.records import Ciphers
 from swarmcache.errors import (
     AuthenticationFailed,
     BadMessage,
@@ -78,7 +78,7 @@ class Link:
         self._keyring = keyring
         self._key = side.key
         self._keys = side.session_keys()
-        self.encrypted = isinstance(self._keys, Records)
+        self.encrypted = isinstance(self._keys, Ciphers)
         self.peer_encryption = side.peer_encryption
         self._queue: list[bytes] = []
         self._queued_bytes = 0

@@ -66,7 +66,8 @@ class SpanSource:
     def read(self, sent_bytes: int, into: memoryview) -> memoryview:
         """As many bytes as ``into`` holds, after the first ``sent_bytes``. Raises EOFError."""
         self.prepare(self.start + sent_bytes + len(into) - 1)
-        return read_range(self.source, self.start + sent_bytes, into)
+        with self._waiting():
+            return read_range(self.source, self.start + sent_bytes, into)
 
 
 def read_range_ahead(source: ChunkSource, offset_bytes: int, size_bytes: int) -> None:

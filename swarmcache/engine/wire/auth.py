@@ -39,7 +39,7 @@ from typing import TYPE_CHECKING, Literal
 
 from blake3 import blake3
 
-from swarmcache.engine.wire.records import TAG_BYTES, Records
+from swarmcache.engine.wire.records import TAG_BYTES, Ciphers
 from swarmcache.engine.wire.status import Encryption
 from swarmcache.errors import (
     AuthenticationFailed,
@@ -218,7 +218,7 @@ class _Side:
         self._release = keys.release
         self._peer_release = keys.release
         self._connections = keys.connections
-        self._records: Records | None = None
+        self._ciphers: Ciphers | None = None
 
     @property
     def done(self) -> bool:
@@ -243,7 +243,7 @@ class _Side:
         assert self.done, "nothing is proven yet"
         return self._key
 
-    def session_keys(self) -> SessionKeys | Records:
+    def session_keys(self) -> SessionKeys | Ciphers:
         """What protects the connection's messages. Requires ``done``; call it once.
 
         Raises NetworkProtocolMismatch, and EncryptionMismatch if one side requires encryption and
@@ -252,9 +252,9 @@ class _Side:
         assert self.done, "nothing is proven yet"
         if self._peer_release.protocol != self._release.protocol:
             raise NetworkProtocolMismatch(str(self._release), str(self._peer_release))
-        if self._records is not None:
+        if self._ciphers is not None:
             self._connections["encrypted"] += 1
-            return self._records
+            return self._ciphers
         if "require" not in (self._mode, self._peer_mode):
             self._connections["plain"] += 1
             return self._mac_keys()
@@ -329,7 +329,7 @@ class Initiator(_Side):
         if self._state == "encrypting":
             self._begin_frame("encrypting")
             _read_noise(self._noise, frame, _KIND_NOISE_2, "accepting")
-            self._records = Records(*self._noise.split())
+            self._ciphers = Ciphers(*self._noise.split())
             self._state = "done"
             return None
 
@@ -384,7 +384,7 @@ class Acceptor(_Side):
     def seal_refusal(self, payload: bytes) -> bytes:
         """The only message of a connection for which ``session_keys`` has raised."""
         assert self.done, "nothing is proven yet"
-        return (self._records or self._mac_keys()).seal(payload)
+        return (self._ciphers or self._mac_keys()).seal(payload)
 
     def _mac_keys(self) -> SessionKeys:
         return SessionKeys(
@@ -429,7 +429,7 @@ class Acceptor(_Side):
         noise = self._begin_noise(initiator=False)
         _read_noise(noise, frame, _KIND_NOISE_1, "connecting")
         reply = _NOISE.pack(_MAGIC, _KIND_NOISE_2, noise.write())
-        self._records = Records(*noise.split())
+        self._ciphers = Ciphers(*noise.split())
         self._state = "done"
         return reply
 

@@ -6,7 +6,10 @@
 Names and section numbers are those of https://noiseprotocol.org/noise.html. There is no I/O here.
 ``auth.py`` decides whether a connection uses this, and imports it only then.
 
-Invariant: a key encrypts at most one message with each nonce, and at most ``REKEY_MESSAGES``.
+Noise limits a message to 64 KiB, and a call for each would bound a node's rate. So the handshake
+also yields a key per direction for *records* of bulk data, which are longer.
+
+Invariant: a key is used once with each nonce, and is replaced after ``REKEY_BYTES``.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ from __future__ import annotations
 import hashlib
 import hmac
 import struct
+from functools import cached_property
+from typing import NamedTuple
 
 import cryptography
 from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
@@ -26,14 +31,15 @@ PROTOCOL_NAME = b"Noise_NNpsk0_25519_AESGCM_SHA256"
 KEY_BYTES = 32  # also DHLEN and HASHLEN
 TAG_BYTES = 16
 MESSAGE_MAX_BYTES = 65535
-# Section 11.3 leaves the interval to the application. This is at most 64 GiB per key, a sixth of
-# what TLS 1.3 allows for AES-GCM (RFC 8446, section 5.5).
-REKEY_MESSAGES = 1 << 20
+# Section 11.3 leaves the interval to the application. This is a sixth of what TLS 1.3 allows for
+# AES-GCM (RFC 8446, section 5.5).
+REKEY_BYTES = 64 << 30
 NONCE_MAX = (1 << 64) - 1  # reserved for REKEY
 assert len(PROTOCOL_NAME) == KEY_BYTES, "a longer name is hashed, and a shorter one padded"
 # The first version of ``cryptography`` that encrypts without a copy and outside the GIL.
 FAST_LIBRARY = 50
 
+_RECORD_KEYS_LABEL = b"swarmcache records"
 _HAS_INTO = hasattr(AESGCM, "encrypt_into")  # since version 47
 _nonce = struct.Struct("!4xQ").pack  # section 12.4
 
@@ -56,47 +62,50 @@ def slow_library() -> str:
 
 
 class CipherState:
-    """One direction of a connection (section 5.1). Not thread-safe.
+    """One direction of a connection's messages, or of its records (section 5.1). Not thread-safe.
 
-    Both ends rekey by the message count, so they need no signal. After a message that does not
-    decrypt, no other one does.
+    Both ends rekey by the bytes on the wire, so they need no signal. After one failure to decrypt,
+    nothing else decrypts.
     """
 
     def __init__(self, key: bytes) -> None:
-        self._aead = AESGCM(key)
+        self._key = key
         self._n = 0
+        self._used_bytes = 0  # with the current key
+
+    @cached_property
+    def _aead(self) -> AESGCM:
+        """Made on first use, since most connections carry no records."""
+        return AESGCM(self._key)
 
     def encrypt(self, plaintext: bytes | memoryview, ad: bytes = b"") -> bytes:
+        """Encrypt the next message, with the associated data ``ad``."""
         assert len(plaintext) + TAG_BYTES <= MESSAGE_MAX_BYTES, "too long for one message"
-        nonce = self._next_nonce()
+        nonce = self._next_nonce(len(plaintext) + TAG_BYTES)
         return self._aead.encrypt(nonce, plaintext, ad)
 
-    def encrypt_into(self, plaintext: memoryview, into: memoryview) -> None:
-        """Encrypt the next message into a buffer, ``TAG_BYTES`` longer than the plaintext."""
-        assert len(into) <= MESSAGE_MAX_BYTES, "too long for one message"
-        nonce = self._next_nonce()
-        if _HAS_INTO:
-            self._aead.encrypt_into(nonce, plaintext, None, into)
-        else:
-            into[:] = self._aead.encrypt(nonce, plaintext, None)
-
     def decrypt(self, ciphertext: bytes | memoryview, ad: bytes = b"") -> bytes:
-        """Decrypt the next message, with the associated data ``ad``.
-
-        Raises AuthenticationFailed.
-        """
-        nonce = self._next_nonce()
+        """The reverse of ``encrypt``. Raises AuthenticationFailed."""
+        nonce = self._next_nonce(len(ciphertext))
         try:
             return self._aead.decrypt(nonce, ciphertext, ad)
         except InvalidTag as error:
             raise self._failed() from error
 
+    def encrypt_into(self, plaintext: memoryview, into: memoryview) -> None:
+        """Encrypt the next record into a buffer that is ``TAG_BYTES`` longer than the plaintext."""
+        nonce = self._next_nonce(len(into))
+        if _HAS_INTO:
+            self._aead.encrypt_into(nonce, plaintext, None, into)
+        else:
+            into[:] = self._aead.encrypt(nonce, plaintext, None)
+
     def decrypt_into(self, ciphertext: memoryview, into: memoryview) -> None:
-        """Decrypt the next message into a buffer that is ``TAG_BYTES`` shorter than the ciphertext.
+        """The reverse of ``encrypt_into``.
 
         Raises AuthenticationFailed, after which the buffer's content is invalid.
         """
-        nonce = self._next_nonce()
+        nonce = self._next_nonce(len(ciphertext))
         try:
             if _HAS_INTO:
                 self._aead.decrypt_into(nonce, ciphertext, None, into)
@@ -105,24 +114,32 @@ class CipherState:
         except InvalidTag as error:
             raise self._failed() from error
 
-    def _next_nonce(self) -> bytes:
-        """Take the next nonce, and replace the key after every ``REKEY_MESSAGES`` messages."""
+    def _next_nonce(self, ciphertext_bytes: int) -> bytes:
+        """Take the nonce for a ciphertext of this size, after any rekeying that is due."""
         n = self._n
         if n == NONCE_MAX:
             raise AuthenticationFailed("the keys of this connection can no longer be used")
-        if n and not n % REKEY_MESSAGES:  # section 4.2
-            self._aead = AESGCM(
-                self._aead.encrypt(_nonce(NONCE_MAX), bytes(KEY_BYTES), None)[:KEY_BYTES]
-            )
+        if self._used_bytes >= REKEY_BYTES:  # section 4.2
+            self._key = self._aead.encrypt(_nonce(NONCE_MAX), bytes(KEY_BYTES), None)[:KEY_BYTES]
+            self._aead = AESGCM(self._key)
+            self._used_bytes = 0
         self._n = n + 1
+        self._used_bytes += ciphertext_bytes
         return _nonce(n)
 
     def _failed(self) -> AuthenticationFailed:
         """Make this state unusable, and return the error for the message that did not decrypt."""
         number, self._n = self._n - 1, NONCE_MAX
         return AuthenticationFailed(
-            f"record {number} cannot be decrypted: altered, replayed or out of order"
+            f"ciphertext {number} cannot be decrypted: altered, replayed or out of order"
         )
+
+
+class Directions(NamedTuple):
+    """One side's states for sending and for receiving."""
+
+    send: CipherState
+    receive: CipherState
 
 
 class Handshake:
@@ -173,12 +190,17 @@ class Handshake:
         self._steps = later
         return payload
 
-    def split(self) -> tuple[CipherState, CipherState]:
-        """The states for sending and for receiving. The handshake forgets its keys."""
+    def split(self) -> tuple[Directions, Directions]:
+        """The states for messages, and those for records. The handshake forgets its keys."""
         self._begin("split")
-        first, second = map(CipherState, _hkdf(self._ck, b"", 2))
+        states = self._derive(b""), self._derive(_RECORD_KEYS_LABEL)
         self._ck, self._e = b"", None
-        return (first, second) if self._initiator else (second, first)
+        return states
+
+    def _derive(self, label: bytes) -> Directions:
+        """Two states from the secret chaining key. The empty label gives those of Noise."""
+        first, second = map(CipherState, _hkdf(self._ck, label, 2))
+        return Directions(first, second) if self._initiator else Directions(second, first)
 
     def _begin(self, step: str) -> list[str]:
         """Check that ``step`` is due, and return the later steps.

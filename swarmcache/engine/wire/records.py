@@ -1,72 +1,64 @@
-"""The messages of an encrypted connection, as records. There is no I/O here.
+"""What an encrypted connection sends: messages, and records of bulk data. There is no I/O here.
 
-A record is one Noise transport message: up to ``RECORD_BYTES`` of a payload, and a tag. A payload
-is cut into full records and one shorter last one, which may be empty. Its end is therefore
-authenticated, and no length is sent in the clear: the receiver knows it from the WebSocket frame,
-the fixed size of a header, or a header that it has decrypted.
+A message is cut into full Noise messages and one shorter last one, which may be empty. Its end is
+therefore authenticated. A *record* is up to ``RECORD_MAX_BYTES`` of a response's data, and a tag.
+
+No length is sent in the clear. The receiver knows it from the WebSocket frame, the fixed size of a
+header, or a header that it has decrypted.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from swarmcache.errors import AuthenticationFailed
-
 if TYPE_CHECKING:
-    from swarmcache.engine.wire.noise import CipherState
+    from swarmcache.engine.wire.noise import Directions
 
 TAG_BYTES = 16
-SEALED_RECORD_BYTES = 65535  # the limit of Noise
-RECORD_BYTES = SEALED_RECORD_BYTES - TAG_BYTES
+SEALED_PIECE_BYTES = 65535  # the limit of Noise
+PIECE_BYTES = SEALED_PIECE_BYTES - TAG_BYTES
+# Each record takes the GIL five times. Longer ones would save little, and need larger buffers.
+RECORD_MAX_BYTES = 4 << 20
 
 
-def sealed_bytes(size_bytes: int, *, last: bool = True) -> int:
-    """The size on the wire of a payload, or of a part of one that is not the ``last``."""
-    assert last or not size_bytes % RECORD_BYTES, "only the last record is short"
-    return size_bytes + TAG_BYTES * (size_bytes // RECORD_BYTES + last)
+def record_slices(size_bytes: int, section_bytes: int) -> Iterator[slice]:
+    """Where the records lie in data that is received in sections of this size.
+
+    None crosses the end of a section, so that the receiver decrypts each into one buffer.
+    """
+    for section_start in range(0, size_bytes, section_bytes):
+        section_end = min(section_start + section_bytes, size_bytes)
+        for start in range(section_start, section_end, RECORD_MAX_BYTES):
+            yield slice(start, min(start + RECORD_MAX_BYTES, section_end))
 
 
-class Records:
-    """Encrypts (``seal``) and decrypts (``open``) a connection's messages, whole or in parts.
+class Ciphers:
+    """Encrypts (``seal``) and decrypts (``open``) a connection's messages and records.
 
-    It takes the place of ``SessionKeys``, which only authenticates them.
-
-    One thread may seal while another opens.
+    It takes the place of ``SessionKeys``, which only authenticates messages. One thread may seal
+    while another opens.
     """
 
-    def __init__(self, send: CipherState, receive: CipherState) -> None:
-        self._send = send
-        self._receive = receive
+    def __init__(self, messages: Directions, records: Directions) -> None:
+        self._send, self._receive = messages
+        self.seal_record = records.send.encrypt_into
+        self.open_record = records.receive.decrypt_into
 
     def seal(self, payload: bytes) -> bytes:
         """The next message to send."""
-        if len(payload) < RECORD_BYTES:
+        if len(payload) < PIECE_BYTES:
             return self._send.encrypt(payload)
-        frame = bytearray(sealed_bytes(len(payload)))
-        self.seal_part(memoryview(payload), memoryview(frame))
-        return bytes(frame)
+        return b"".join(map(self._send.encrypt, _pieces(payload, PIECE_BYTES)))
 
     def open(self, frame: bytes) -> bytes:
         """The payload of the next received message. Raises AuthenticationFailed."""
-        if len(frame) < SEALED_RECORD_BYTES:
+        if len(frame) < SEALED_PIECE_BYTES:
             return self._receive.decrypt(frame)
-        full, last_bytes = divmod(len(frame), SEALED_RECORD_BYTES)
-        if last_bytes < TAG_BYTES:
-            raise AuthenticationFailed("a message lacks its last record")
-        payload = bytearray(len(frame) - TAG_BYTES * (full + 1))
-        self.open_part(memoryview(frame), memoryview(payload))
-        return bytes(payload)
+        return b"".join(map(self._receive.decrypt, _pieces(frame, SEALED_PIECE_BYTES)))
 
-    def seal_part(self, part: memoryview, into: memoryview) -> None:
-        """Encrypt the next part of a payload. ``into`` has its ``sealed_bytes``."""
-        encrypt, at = self._send.encrypt_into, 0
-        for start in range(0, len(into), SEALED_RECORD_BYTES):
-            encrypt(part[at : at + RECORD_BYTES], into[start : start + SEALED_RECORD_BYTES])
-            at += RECORD_BYTES
 
-    def open_part(self, sealed: memoryview, into: memoryview) -> None:
-        """The reverse of ``seal_part``. After AuthenticationFailed, ``into`` is invalid."""
-        decrypt, at = self._receive.decrypt_into, 0
-        for start in range(0, len(sealed), SEALED_RECORD_BYTES):
-            decrypt(sealed[start : start + SEALED_RECORD_BYTES], into[at : at + RECORD_BYTES])
-            at += RECORD_BYTES
+def _pieces(data: bytes, piece_bytes: int) -> Iterator[memoryview]:
+    """Full pieces, and then a shorter one."""
+    view = memoryview(data)
+    return (view[start : start + piece_bytes] for start in range(0, len(data) + 1, piece_bytes))

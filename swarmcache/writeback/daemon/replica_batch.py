@@ -19,13 +19,12 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
-from swarmcache.chunks import FileVersion, SmallFile, chunk_digests
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile, chunk_digests
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import side_by_side_as
 from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.logic.node.batches import TINY_FILE_MAX_BYTES
 from swarmcache.engine.logic.node.events import AddReplica, ReplicaOffered
 from swarmcache.engine.wire.local import OFFERS_MAX_BYTES, End, Kept, OfferReplicas
 from swarmcache.errors import NoThread, SwarmcacheError
@@ -163,7 +162,7 @@ class ReplicaBatches:
         versions = [each for each in versions if not cache.trees.has_other_version(each, user)]
         new = {version.version_id for version in versions}
 
-        chunk_size_bytes = self._context.chunk_size_bytes(TINY_FILE_MAX_BYTES)
+        chunk_size_bytes = CHUNK_SIZE_MIN_BYTES
         hashed = [_hashed(file, chunk_size_bytes) for file in files]
         with ExitStack() as stack:
             batches = cache.begin_batch(versions, chunk_size_bytes, user.name) if versions else []
@@ -199,7 +198,7 @@ def _fitting(versions: Sequence[FileVersion | None]) -> list[tuple[int, FileVers
     """The tiny files, each with its index, as far as they fit into ``OFFERS_MAX_BYTES``."""
     fitting, total_bytes = [], 0
     for index, version in enumerate(versions):
-        if version and 0 < version.size_bytes <= TINY_FILE_MAX_BYTES:
+        if version and 0 < version.size_bytes <= CHUNK_SIZE_MIN_BYTES:
             total_bytes += version.size_bytes
             if total_bytes <= OFFERS_MAX_BYTES:
                 fitting.append((index, version))

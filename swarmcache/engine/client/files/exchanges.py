@@ -57,7 +57,7 @@ LOOK_UP_FILES = 192  # the most that the daemon accepts in one request
 # Batch size before the first reply, so that the first answers come early, and while most tiny
 # files must be requested one by one.
 FEW_FILES = 32
-TINY_FILE_MAX_BYTES = 256 << 10  # see ``logic/node/batches.py``
+TINY_FILE_MAX_BYTES = 256 << 10  # one chunk
 # Concurrent lookups: the client opens the next batch while the daemon handles one. With more, the
 # daemon's threads would only contend.
 LOOK_UPS_MAX = 2

@@ -80,7 +80,6 @@ class Session:
         self.disks_lost = 0  # how many cache directories are out of use
         self.disk_full = False  # not even eviction would make room
         self.usage: dict[Use, int] = {}
-        self.serves_groups = False  # the node's files have the chunk size that groups need
         self.asked_period_s = 0.0  # the heartbeat period that the tracker last asked for
         self.silent_mounts: list[tuple[str, float]] = []  # see ``MountsProbed``
         self.hung: dict[str, tuple[int, float]] = {}  # by file server: transfers, and since when
@@ -157,7 +156,6 @@ class Session:
             totals=self.totals(),
             stood_in=self._stood_in and not is_acting,
             hung=self.hung_mounts(now_s),
-            groups=self.serves_groups,
             failover=self._failover_report(event.failover),
             site=self._site,
         )

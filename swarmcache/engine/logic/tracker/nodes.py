@@ -83,7 +83,6 @@ class Node(Struct):
     recent_fallbacks: dict[str, int] = field(default_factory=dict)
     site: dict[bytes, SiteCopy] | None = None  # its site list by path, if it keeps one
     hung: tuple[str, ...] = ()  # the file servers that hang on this node
-    serves_groups: bool = False  # it can serve its files as a group
     familiar: dict[str, None] = field(default_factory=dict)  # its partners, the latest last
 
     def __str__(self) -> str:

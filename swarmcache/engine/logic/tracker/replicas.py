@@ -21,24 +21,21 @@ once among a version's holders; no version has an empty string.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from random import Random
 
 from msgspec import Struct
 
-from swarmcache.chunks import mask_of, mask_to_bytes
+from swarmcache.chunks import mask_of
 from swarmcache.engine.logic.tracker.nodes import TrackerNodes
 from swarmcache.engine.logic.tracker.statistics import TrackerStatistics
 from swarmcache.engine.wire.control import (
     BATCH_HOLDERS_MAX,
     LOCATED_NODES_MAX,
-    BatchHolder,
-    HeldBy,
     Holders,
     Locate,
     Located,
-    WhoHas,
 )
 from swarmcache.values.ids import VersionId
 
@@ -191,14 +188,15 @@ class TrackerReplicas:
             found.append(Holders(len(others), nodes))
         return Located(message.request_id, found)
 
-    def held_by(self, own: str, message: WhoHas) -> HeldBy:
+    def held_by(self, own: str, version_ids: Sequence[VersionId]) -> dict[str, int]:
         """A few nodes other than ``own`` that together hold most of these file versions.
 
-        They are sampled at random, which spreads many identical requests over all holders.
+        Returns a mask of the versions that each is chosen for. The masks do not overlap. The nodes
+        are sampled at random, which spreads many identical requests over all holders.
         """
-        left = {version_id: place for place, version_id in enumerate(message.version_ids)}
-        holders: list[BatchHolder] = []
-        for version_id in message.version_ids:
+        left = {version_id: place for place, version_id in enumerate(version_ids)}
+        holders: dict[str, int] = {}
+        for version_id in version_ids:
             known = self._codes(version_id) if version_id in left else ""
             if not known:
                 continue
@@ -213,12 +211,10 @@ class TrackerReplicas:
                 continue
 
             most = max(held, key=len)
-            mask = mask_of(left.pop(each) for each in most)
-            address = self._nodes[candidates[held.index(most)]].address
-            holders.append(BatchHolder(address, mask_to_bytes(mask)))
+            holders[candidates[held.index(most)]] = mask_of(left.pop(each) for each in most)
             if len(holders) == BATCH_HOLDERS_MAX:
                 break
-        return HeldBy(message.request_id, holders)
+        return holders
 
     # --- codes ------------------------------------------------------------------------------------
 

@@ -266,7 +266,6 @@ class TrackerState:
         node.remote = self._nodes.remote(session)
         node.life = message.totals.life
         node.version = message.version
-        node.serves_groups = message.groups
         node.report_site(message.site)
         if not self._replace_former(node, now_s, effects):
             return

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from swarmcache.chunks import FileVersion, mask_of, mask_to_bytes
+from swarmcache.engine.logic.groups import Group
 from swarmcache.engine.logic.node.events import (
     AnswerFiles,
-    FetchFiles,
     FilesWanted,
     NodeEffect,
+    ReserveSpace,
     SendToTracker,
 )
-from swarmcache.engine.wire.control import BatchHolder, HeldBy, NodeAddress, WhoHas
+from swarmcache.engine.wire.control import HeldBy, WhoHas
 from tests.support.engine.daemon.node_bench import Bench, of
 
 REQUEST = 9
@@ -26,21 +29,19 @@ class BatchBench(Bench):
         self.answered = 0
 
     def want_together(self, *versions: FileVersion) -> list[NodeEffect]:
-        return self.apply(FilesWanted(REQUEST, list(versions or FILES)))
+        return self.apply(FilesWanted(REQUEST, list(versions or FILES), "nfs"))
 
     def query(self) -> WhoHas:
         """The last query to the tracker."""
         sent = [effect.message for effect in of(SendToTracker, self.seen)]
         return of(WhoHas, sent)[-1]
 
-    def held_by(self, *holders: tuple[NodeAddress, list[int]]) -> list[FetchFiles]:
-        """Reply to the last query; files are given by number."""
-        query = self.query()
-        named = []
-        for address, numbers in holders:
-            mask = mask_of(query.version_ids.index(IDS[number]) for number in numbers)
-            named.append(BatchHolder(address, mask_to_bytes(mask)))
-        return of(FetchFiles, self.from_tracker(HeldBy(query.request_id, named)))
+    def divide(self, *groups: list[int], later: Sequence[int] = ()) -> list[Group]:
+        """Reply to the last query, with files by their places in it. Returns the new groups."""
+        masks = [mask_to_bytes(mask_of(places)) for places in groups]
+        reply = HeldBy(self.query().request_id, masks, mask_to_bytes(mask_of(later)))
+        versions = [effect.version for effect in of(ReserveSpace, self.from_tracker(reply))]
+        return of(Group, versions)
 
     def answers(self) -> int:
         return len(of(AnswerFiles, self.seen))

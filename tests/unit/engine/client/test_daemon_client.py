@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
 from swarmcache.engine.client import daemon_client as client_module
 from swarmcache.engine.client import holds as held
 from swarmcache.engine.client import local_socket
@@ -30,7 +31,6 @@ from swarmcache.engine.client.files import exchanges, messages
 from swarmcache.engine.client.files.exchanges import REQUESTS_MAX, Exchanges
 from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.client.local_socket import Connection, Connections
-from swarmcache.engine.logic.node import batches
 from swarmcache.engine.wire.directories import Fallback
 from swarmcache.engine.wire.local import Answer as DaemonAnswer
 from swarmcache.engine.wire.local import (
@@ -800,7 +800,7 @@ def test_large_files_are_requested_in_the_given_order(
     run_dir: Path, tmp_path: Path, numbered: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nodes that read them at the same time share a torrent."""
-    assert exchanges.TINY_FILE_MAX_BYTES == batches.TINY_FILE_MAX_BYTES
+    assert exchanges.TINY_FILE_MAX_BYTES == CHUNK_SIZE_MIN_BYTES
     monkeypatch.setattr(exchanges, "TINY_FILE_MAX_BYTES", len(b"small") - 1)
     with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:
         with Client(bytes(daemon.path)) as client:

@@ -11,7 +11,7 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -21,18 +21,17 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, SmallFile, chunk_digests
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, chunk_digests
 from swarmcache.engine.logic.node.torrenting import upload_slots
 from swarmcache.engine.logic.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
 from swarmcache.engine.net import chunk_server
 from swarmcache.engine.net.buffer_pool import IDLE_MAX_BYTES, BufferPool
 from swarmcache.engine.net.chunk_client import (
     ChunkFetcher,
-    FileCorrupt,
     Section,
     threads_per_pipeline,
 )
-from swarmcache.engine.net.chunk_connections import Connection, Timeout
+from swarmcache.engine.net.chunk_connections import Timeout
 from swarmcache.engine.net.chunk_server import ChunkServer
 from swarmcache.engine.net.data import REQUEST_BYTES, RESPONSE_BYTES, ChunkRequest
 from swarmcache.engine.net.rate_limit import BURST_MIN_BYTES, RateLimit
@@ -51,6 +50,7 @@ from swarmcache.errors import (
     NoSpace,
     PeerBusy,
     PeerUnavailable,
+    RemoteError,
     SwarmcacheError,
 )
 from swarmcache.system.service.executor import current_call
@@ -304,7 +304,7 @@ def read_exactly(sock: socket.socket, size_bytes: int) -> bytes:
 
 
 def request(keys: SessionKeys, chunk: int = 0, held_chunks: int = 9) -> bytes:
-    return keys.seal(b"\x01" + VERSION + chunk.to_bytes(4, "big") + held_chunks.to_bytes(4, "big"))
+    return keys.seal(ChunkRequest(VERSION, chunk, held_chunks).encode())
 
 
 def is_closed(sock: socket.socket) -> bool:
@@ -313,6 +313,12 @@ def is_closed(sock: socket.socket) -> bool:
         return sock.recv(1) == b""
     except ConnectionResetError:
         return True
+
+
+@pytest.mark.parametrize("empty", ["count", "section_bytes"])
+def test_a_request_for_nothing_is_refused(empty) -> None:
+    with pytest.raises(RemoteError, match="empty span"):
+        ChunkRequest.decode(ChunkRequest(VERSION, 0, 0, **{empty: 0}).encode())
 
 
 async def test_peers_with_different_secrets_get_nothing_from_one_another(path: Path) -> None:
@@ -672,7 +678,7 @@ def scripted_server(*answers: Answer, key: Keyring = KEY) -> Iterator[tuple[str,
             keys = acceptor.session_keys()
             for answer in answers:
                 payload = keys.open(read_exactly(sock, REQUEST_BYTES))
-                answer(sock, keys, int.from_bytes(payload[-8:-4], "big"))
+                answer(sock, keys, ChunkRequest.decode(payload).chunk)
                 if answer is stall:
                     done.wait(10)
 
@@ -912,7 +918,10 @@ def test_closing_the_fetcher_aborts_requests() -> None:
 @pytest.mark.parametrize("threads", [1, 3])
 def test_a_pipeline_sends_all_requests_before_the_first_response(threads):
     def answer_after_four_more(sock, keys, chunk):
-        later = [keys.open(read_exactly(sock, REQUEST_BYTES))[-5] for _ in range(4)]
+        later = [
+            ChunkRequest.decode(keys.open(read_exactly(sock, REQUEST_BYTES))).chunk
+            for _ in range(4)
+        ]
         honest(sock, keys, chunk)
         for answer, each in zip([reply_busy, flip_a_bit, honest, honest], later, strict=True):
             answer(sock, keys, each)
@@ -1032,98 +1041,7 @@ def test_a_rate_limit_lets_small_pieces_pass_at_an_even_pace() -> None:
     assert RateLimit(10.0).burst_bytes(1 << 24) == BURST_MIN_BYTES
 
 
-# --- small files ----------------------------------------------------------------------------------
-
-SMALL = [
-    SmallFile(b"%032d" % number, blake3(data).digest(), data)
-    for number, data in enumerate([b"one", b"two" * 5000, b"three" * 50_000])
-]
-
-
-def sizes_of(files: Sequence[SmallFile]) -> list[tuple[bytes, int]]:
-    return [(file.version_id, len(file.data)) for file in files]
-
-
-async def fetch_together(
-    fetcher: ChunkFetcher, peer: tuple[str, int], files: Sequence[tuple[bytes, int]]
-) -> list[SmallFile]:
-    """Fetch small files and return copies of them."""
-    came: list[SmallFile] = []
-
-    def take(files: list[SmallFile]) -> None:
-        came.extend(SmallFile(file.version_id, file.digest, bytes(file.data)) for file in files)
-
-    await asyncio.to_thread(fetcher.fetch_files, peer, files, take, 10.0, 5.0)
-    return came
-
-
-async def test_small_files_arrive_in_one_batch_without_the_absent_ones(path: Path) -> None:
-    uploaded: list[tuple[bytes, int, bytes]] = []
-    asked: list[list[bytes]] = []
-
-    def read_files(version_ids: Sequence[bytes]) -> list[SmallFile]:
-        asked.append(list(version_ids))
-        return [SMALL[2], SMALL[0]]
-
-    async with serving(
-        lambda _: Source(path, LAYOUT), read_files=read_files, uploaded=uploaded
-    ) as peer:
-        with fetching() as fetcher:
-            assert await fetch_together(fetcher, peer, sizes_of(SMALL)) == [SMALL[0], SMALL[2]]
-            # The connection stays usable.
-            await asyncio.wrap_future(fetch(fetcher, peer, 0))
-            assert await fetch_together(fetcher, peer, sizes_of(SMALL)) == [SMALL[0], SMALL[2]]
-    assert asked == [[file.version_id for file in SMALL]] * 2
-    sizes = [size_bytes for _, size_bytes, _ in uploaded]
-    assert sizes == [250_003, len(chunk_bytes(0)), 250_003]
-
-
-@pytest.mark.parametrize("wrong", [b"ONE", b"one more byte", b""])
-async def test_one_corrupt_small_file_fails_the_whole_batch(wrong: bytes) -> None:
-    sent = [SmallFile(SMALL[0].version_id, SMALL[0].digest, wrong), SMALL[1]]
-    came: list[SmallFile] = []
-    async with serving(lambda _: None, read_files=lambda _: sent) as peer:
-        with fetching() as fetcher, pytest.raises(FileCorrupt) as raised:
-            came = await fetch_together(fetcher, peer, sizes_of(SMALL[:2]))
-    assert raised.value.version_id == SMALL[0].version_id
-    assert came == []
-
-
-@pytest.mark.parametrize("position", range(len(SMALL)))
-async def test_each_small_file_of_a_batch_is_verified(position: int) -> None:
-    sent, file = list(SMALL), SMALL[position]
-    sent[position] = SmallFile(file.version_id, blake3(b"other data").digest(), file.data)
-
-    async with serving(lambda _: None, read_files=lambda _: sent) as peer:
-        with fetching() as fetcher, pytest.raises(FileCorrupt) as raised:
-            await fetch_together(fetcher, peer, sizes_of(SMALL))
-
-    assert raised.value.version_id == file.version_id
-
-
-async def test_a_holder_that_cannot_read_or_is_gone_is_unavailable() -> None:
-    def read_files(_: Sequence[bytes]) -> list[SmallFile]:
-        raise OSError(5, "Input/output error")
-
-    with fetching() as fetcher:
-        async with serving(lambda _: None, read_files=read_files) as peer:
-            with pytest.raises(PeerUnavailable):
-                await fetch_together(fetcher, peer, sizes_of(SMALL))
-        with pytest.raises(PeerUnavailable):
-            await fetch_together(fetcher, peer, sizes_of(SMALL))
-
-
-async def test_small_files_arrive_once_if_their_connection_is_replaced(monkeypatch) -> None:
-    def reset_once(*_: object) -> None:
-        patch.undo()
-        raise ConnectionResetError
-
-    async with serving(lambda _: None, read_files=lambda _: SMALL) as peer:
-        with fetching() as fetcher, monkeypatch.context() as patch:
-            await fetch_together(fetcher, peer, sizes_of(SMALL))
-            patch.setattr(Connection, "receive_data", reset_once)
-
-            assert await fetch_together(fetcher, peer, sizes_of(SMALL)) == list(SMALL)
+# --- buffers --------------------------------------------------------------------------------------
 
 
 def test_a_kept_buffer_is_not_overwritten_by_the_next_chunk() -> None:

@@ -5,23 +5,26 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 from blake3 import blake3
 
-from swarmcache.chunks import ChunkLayout, SmallFile
+from swarmcache.chunks import ChunkLayout, chunk_digests
 from swarmcache.engine.net.chunk_client import Section
 from swarmcache.engine.net.data import RESPONSE_BYTES, ChunkRequest
-from swarmcache.engine.net.encrypted_data import BLOCK_BYTES
 from swarmcache.engine.net.link import client_session
 from swarmcache.engine.store.chunk_sources import MemorySource
+from swarmcache.engine.wire import records
 from swarmcache.engine.wire.auth import CHALLENGE_BYTES, HELLO_BYTES, Keyring
-from swarmcache.engine.wire.records import RECORD_BYTES, SEALED_RECORD_BYTES
+from swarmcache.engine.wire.noise import CipherState
+from swarmcache.engine.wire.records import TAG_BYTES
 from swarmcache.errors import AuthenticationFailed, EncryptionMismatch, PeerUnavailable
 from swarmcache.values.units import HostPort
 from tests.support.engine.wire import links
 from tests.support.engine.wire.data_plane import (
+    CHUNK_BYTES,
     DATA,
     LAYOUT,
     VERSION,
@@ -56,9 +59,10 @@ class Scattered(Source):
 
 
 @pytest.mark.parametrize("kind", [Source, Scattered, MemorySource])
-async def test_data_of_every_size_arrives_from_every_kind_of_source(kind, tmp_path):
+async def test_data_of_every_size_arrives_from_every_kind_of_source(kind, tmp_path, monkeypatch):
     served(tmp_path)
-    sizes = [1, RECORD_BYTES, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 2 * BLOCK_BYTES]
+    monkeypatch.setattr(records, "RECORD_MAX_BYTES", 300_000)
+    sizes = [1, 299_999, 300_000, 300_001, 600_000]
 
     def open_source(version_id):
         size = int.from_bytes(version_id)
@@ -83,40 +87,74 @@ async def test_data_of_every_size_arrives_from_every_kind_of_source(kind, tmp_pa
 
 
 @pytest.mark.parametrize("mode", ["off", "require"])
-async def test_chunks_small_files_and_their_ids_are_readable_only_with_off(mode, tmp_path):
-    content, version_id = b"the content of a small file", b"the id of a small file".ljust(32)
-    file, taken = SmallFile(version_id, blake3(content).digest(), memoryview(content)), []
-
-    def read_files(version_ids):
-        return [file] if version_id in version_ids else []
-
-    def take(files):
-        taken.append([bytes(each.data) for each in files])
-
-    async with serving(served(tmp_path), keyring=keys(mode), read_files=read_files, rate=1e9) as to:
+async def test_chunks_and_their_ids_are_readable_only_with_off(mode, tmp_path):
+    async with serving(served(tmp_path), keyring=keys(mode), rate=1e9) as to:
         with Relay(to) as relay, fetching(keys(mode), rate=1e9) as fetcher:
             assert await fetched(fetcher, relay.address, 1) == chunk_bytes(1)
-            for wanted in (bytes(32), version_id):
-                files = [(wanted, len(content))]
-                await asyncio.to_thread(fetcher.fetch_files, relay.address, files, take, 30, 30)
 
-    assert taken == [[], [content]]
-    markers = [chunk_bytes(1)[:32], VERSION, content, version_id, file.digest]
+    markers = [chunk_bytes(1)[:32], VERSION]
     assert [relay.saw(marker) for marker in markers] == [mode == "off"] * len(markers)
+
+
+def fetch_all(fetcher, peer, section_chunks, written):
+    """Fetch the file as one span. ``written`` gets each section by its offset."""
+
+    def write(start, data):
+        written[start] = bytes(data)
+
+    step, digests_of = section_chunks * CHUNK_BYTES, partial(chunk_digests, CHUNK_BYTES)
+    parts = {start: DATA[start : start + step] for start in range(0, len(DATA), step)}
+    sections = [Section(len(it), digests_of(it), partial(write, at)) for at, it in parts.items()]
+    request = ChunkRequest(VERSION, 0, 0, LAYOUT.chunk_count)
+    future = fetcher.fetch(peer, 0, request, sections, 30, 30, digest_of=digests_of)
+    return asyncio.wrap_future(future)
+
+
+@pytest.mark.parametrize("section_chunks", [1, 2, 3])
+async def test_each_section_is_one_record(section_chunks, tmp_path, monkeypatch):
+    decrypt_into, sizes, written = CipherState.decrypt_into, [], {}
+
+    def counted(state, ciphertext, into):
+        sizes.append(len(into))
+        decrypt_into(state, ciphertext, into)
+
+    monkeypatch.setattr(CipherState, "decrypt_into", counted)
+    async with serving(served(tmp_path), keyring=keys()) as peer:
+        with fetching(keys()) as fetcher:
+            await fetch_all(fetcher, peer, section_chunks, written)
+
+    sections = [written[start] for start in sorted(written)]
+    assert b"".join(sections) == DATA
+    assert sizes == list(map(len, sections))
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
 async def test_a_damaged_record_ends_the_connection_and_the_next_one_works(damage, tmp_path):
-    written, client = [], keys()
+    written, client = {}, keys()
     async with serving(served(tmp_path), keyring=keys()) as peer:
         with Relay(peer) as relay, fetching(client) as fetcher:
-            relay.damage(damage, FIRST_RECORD, SEALED_RECORD_BYTES)
+            relay.damage(damage, FIRST_RECORD, CHUNK_BYTES + TAG_BYTES)
             with pytest.raises(PeerUnavailable, match=r"cannot be decrypted|closed"):
-                await asyncio.wrap_future(fetch(fetcher, relay.address, into=written))
+                await fetch_all(fetcher, relay.address, 1, written)
             assert await fetched(fetcher, relay.address) == chunk_bytes(0)
 
-    assert written == []
+    assert written == ({0: chunk_bytes(0)} if damage == "repeated" else {})
     assert client.connections == {"encrypted": 2, "plain": 0, "refused": 0}
+
+
+async def test_a_slow_link_shows_its_progress_within_a_record(tmp_path):
+    progress, request = [], ChunkRequest(VERSION, 0, 0)
+    section = Section(
+        CHUNK_BYTES, blake3(chunk_bytes(0)).digest(), lambda _: progress.append("all")
+    )
+    async with serving(served(tmp_path), keyring=keys(), rate=CHUNK_BYTES / 1.5) as peer:
+        with fetching(keys()) as fetcher:
+            some = partial(progress.append, "some")
+            future = fetcher.fetch(peer, 0, request, [section], 30, 4, on_progress=some)
+            await asyncio.wrap_future(future)
+
+    assert progress[0] == "some"
+    assert "all" in progress
 
 
 async def test_a_failed_attempt_is_not_repeated_in_plain(tmp_path):

@@ -9,7 +9,7 @@ import pytest
 
 from swarmcache.engine.wire import noise
 from swarmcache.engine.wire.auth import HELLO_BYTES, Acceptor, ClusterKey, Initiator, Keyring
-from swarmcache.engine.wire.records import Records
+from swarmcache.engine.wire.records import Ciphers
 from swarmcache.errors import AuthenticationFailed, BadMessage, EncryptionMismatch
 
 OLD, NEW = (ClusterKey.from_secret(secret) for secret in (b"the old secret", b"the new secret"))
@@ -129,7 +129,7 @@ def test_each_step_of_a_rotation_encrypts_in_both_directions(rings):
         both = sides("require", "require", calling, serving)
         shake(*both)
         assert [side.key for side in both] == [calling[0]] * 2
-        assert all(isinstance(side.session_keys(), Records) for side in both)
+        assert all(isinstance(side.session_keys(), Ciphers) for side in both)
 
 
 def test_another_secret_is_reported_before_a_mismatch_of_modes():

@@ -13,7 +13,7 @@ from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
 from swarmcache.disk import Cache
 from swarmcache.engine.client import cache_client
 from swarmcache.engine.client.daemon_client import Client
-from swarmcache.engine.logic.node.batches import TINY_FILE_MAX_BYTES
+from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.store.space import UserLimits
 from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,

@@ -4,7 +4,6 @@ import pytest
 
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.wire.control import (
-    BatchHolder,
     HeldBy,
     Leave,
     RangeFailed,
@@ -14,7 +13,7 @@ from swarmcache.engine.wire.control import (
 from swarmcache.errors import ReasonCode
 from tests.support.engine.daemon.batch_bench import REQUEST, BatchBench
 from tests.support.engine.daemon.groups import ALL, FILES, GROUP
-from tests.support.engine.daemon.node_bench import LOWER, of
+from tests.support.engine.daemon.node_bench import of
 
 
 def sent(kind, bench):
@@ -26,7 +25,7 @@ def bench():
     """The group has been joined, and request 1 waits for its last file."""
     bench = BatchBench()
     bench.apply(events.FilesWanted(REQUEST, FILES, "nfs", "ada"))
-    bench.from_tracker(HeldBy(bench.query().request_id, [], [ALL]))
+    bench.from_tracker(HeldBy(bench.query().request_id, [ALL]))
     bench.apply(events.SpaceReserved(GROUP.version_id, GROUP.layout.chunk_size_bytes))
     bench.apply(events.ChunksRecovered(GROUP.version_id, {}))
     bench.want(FILES[2])
@@ -74,15 +73,6 @@ def test_files_are_downloaded_singly_only_when_no_read_can_store_them_any_more(b
 
     bench.apply(events.RangeReadFailed(GROUP.version_id, 5, "input/output error"))
     assert [each.version for each in of(events.ReserveSpace, bench.seen)] == [FILES[2]]
-
-
-def test_large_files_that_are_in_no_group_are_left_to_single_downloads():
-    bench = BatchBench()
-    bench.apply(events.FilesWanted(REQUEST, FILES, "nfs", "ada"))
-
-    effects = bench.from_tracker(HeldBy(bench.query().request_id, [BatchHolder(LOWER, ALL)]))
-
-    assert effects == [events.AnswerFiles(REQUEST)]
 
 
 def test_a_hung_read_ends_the_group_and_frees_its_files_once_it_is_detached(bench):

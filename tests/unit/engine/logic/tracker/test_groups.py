@@ -20,7 +20,7 @@ def bench():
 
 def ask(bench, name, ids):
     """The groups and the files to ask for later, by their places in ``ids``."""
-    bench.say(name, WhoHas(1, ids, b"\xff"))
+    bench.say(name, WhoHas(1, ids))
     reply = bench.told[-1][1]
     *groups, later = [chunks_in(mask_from_bytes(it)) for it in (*reply.groups, reply.later)]
     return groups, later
@@ -44,11 +44,33 @@ def test_a_claim_ends_if_its_group_is_never_joined(bench, leaves):
     assert ask(bench, "b", IDS[2:]) == ([[0, 1, 2, 3]], [])
 
 
-def test_a_node_of_another_chunk_size_is_not_told_to_serve_a_group(bench):
-    bench.say("a", Replicas(IDS))
+def told_to_serve(bench):
+    return [(name, it.member_ids) for name, it in bench.told if isinstance(it, ServeGroup)]
 
-    assert ask(bench, "b", IDS) == ([], [])
-    assert not any(isinstance(message, ServeGroup) for _, message in bench.told)
+
+def test_the_files_of_each_holder_become_a_group_that_it_serves(bench):
+    bench.connect("c")
+    bench.say("a", Replicas(IDS))
+    bench.say("b", Replicas(IDS[:3]))
+    bench.say("c", Replicas(IDS[2:5]))
+
+    assert ask(bench, "a", IDS) == ([[0, 1, 2], [3, 4]], [])
+    assert told_to_serve(bench) == [("b", IDS[:3]), ("c", IDS[3:5])]
+
+
+def test_requests_for_different_files_are_spread_over_all_holders(bench):
+    holders = [f"h{number:02}" for number in range(20)]
+    ids = [b"%032d" % number for number in range(201)]
+    bench.connect(*holders)
+    for holder in holders:
+        bench.say(holder, Replicas(ids))
+
+    served = set()
+    for number in range(200):
+        ask(bench, "a", ids[number : number + 2])
+        served.update(name for name, _ in told_to_serve(bench))
+
+    assert len(served) >= 15
 
 
 def test_a_file_that_is_named_twice_is_not_claimed(bench):
@@ -56,11 +78,11 @@ def test_a_file_that_is_named_twice_is_not_claimed(bench):
 
 
 def test_a_request_that_cannot_split_waits_for_a_split_group_and_one_that_can_joins_any(bench):
-    bench.say("a", WhoHas(1, IDS[:3], b"\xff", split=True))
+    bench.say("a", WhoHas(1, IDS[:3], split=True))
     assert bench.told[-1][1].split
     assert ask(bench, "b", IDS[:3]) == ([], [0, 1, 2])
 
     ask(bench, "b", IDS[3:])
-    bench.say("a", WhoHas(1, IDS[3:], b"\xff", split=True))
+    bench.say("a", WhoHas(1, IDS[3:], split=True))
     reply = bench.told[-1][1]
     assert (reply.groups, reply.split) == ([b"\x07"], False)

@@ -32,9 +32,7 @@ from swarmcache.engine.wire.control import (
     LOCATE_MAX,
     LOCATED_NODES_MAX,
     SEEDS_MAX,
-    BatchHolder,
     Heartbeat,
-    HeldBy,
     HeldLease,
     Holders,
     Holding,
@@ -65,7 +63,6 @@ from swarmcache.engine.wire.control import (
     ToTracker,
     WantScan,
     WantWrite,
-    WhoHas,
     WriteLease,
 )
 from tests.support.engine.daemon.tracker_bench import FILE, MIB, OTHER, SERVER, WALL_OFFSET_S, Bench
@@ -1231,45 +1228,6 @@ def test_locate_reply_fits_in_a_message() -> None:
         data = messages.encode(answer)
         assert len(data) < messages.MESSAGE_MAX_BYTES
         assert messages.decode_from_tracker(data) == answer
-
-
-def test_who_has_assigns_each_file_to_one_of_a_few_holders() -> None:
-    bench = Bench()
-    bench.connect("a", "b", "c", "d")
-    ids = [b"%032d" % number for number in range(8)]
-    bench.say("a", Replicas(ids))
-    bench.say("b", Replicas(ids[:6]))
-    bench.say("c", Replicas(ids[4:7]))
-
-    bench.say("a", WhoHas(1, [*ids, b"n" * 32]))
-    bench.say("d", WhoHas(2, ids))
-    bench.say("d", WhoHas(3, [b"n" * 32]))
-
-    to_a = bench.messages(HeldBy, "a")[0]
-    assert {holder.address.node for holder in to_a.holders} == {"b", "c"}
-    masks = [mask_from_bytes(holder.held) for holder in to_a.holders]
-    assert masks[0] & masks[1] == 0 and masks[0] | masks[1] == 0b01111111
-    to_d, unknown = bench.messages(HeldBy, "d")
-    assert to_d == HeldBy(2, [BatchHolder(NodeAddress("a", 7382), b"\xff")])
-    assert unknown == HeldBy(3, [])
-
-
-def test_who_has_spreads_requests_over_all_holders() -> None:
-    bench = Bench()
-    holders = [f"h{number:02}" for number in range(20)]
-    ids = [b"%032d" % number for number in range(64)]
-    bench.connect(*holders, "asks")
-    for holder in holders:
-        bench.say(holder, Replicas(ids))
-
-    for number in range(200):
-        bench.say("asks", WhoHas(number, ids))
-
-    answers = bench.messages(HeldBy)
-    assert all(len(answer.holders) == 1 for answer in answers)
-    assert len({answer.holders[0].address.node for answer in answers}) >= 15
-    longest = messages.encode(answers[0])
-    assert messages.decode_from_tracker(longest) == answers[0]
 
 
 names = st.sampled_from(["a", "b", "c"])

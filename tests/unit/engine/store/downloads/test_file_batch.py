@@ -29,6 +29,7 @@ from tests.support.disk_helpers import (
     object_of,
     open_cache,
     publish,
+    served_files,
     small_file,
 )
 
@@ -116,12 +117,10 @@ def test_a_batched_lookup_finds_an_unlinked_replica_among_absent_files(root: Pat
 def test_small_files_are_served_unmodified_or_not_at_all(root: Path) -> None:
     cache = open_cache(root)
     install_together(cache, FILES, [ME])
-    big, data = a_file(3 * CHUNK_BYTES, b"/nfs/big", 99)
-    publish(cache, big, data)
     touched = object_of(root, FILES[2][0])
     os.utime(touched)
 
-    served = cache.serving.read_files([*ids(FILES), big.version_id, b"n" * 32])
+    served = served_files(cache, [*ids(FILES), b"n" * 32])
 
     expected = [small_file(*file) for file in FILES if file is not FILES[2]]
     assert sorted(served, key=lambda file: file.version_id) == sorted(
@@ -272,7 +271,7 @@ def test_a_manifest_left_by_a_power_cut_is_replaced(root: Path) -> None:
 
     assert install_together(cache, FILES, [ME]) == ids(FILES)
 
-    assert len(cache.serving.read_files(ids(FILES))) == len(FILES)
+    assert len(served_files(cache, ids(FILES))) == len(FILES)
     assert_sound(cache, root)
     cache.close()
 
@@ -290,7 +289,7 @@ def test_a_lost_index_is_rebuilt_from_packed_manifests(root: Path) -> None:
 
     assert sorted(good) == sorted(ids(FILES))
     assert cache.status().used_bytes == used_bytes
-    assert len(cache.serving.read_files(ids(FILES))) == len(FILES)
+    assert len(served_files(cache, ids(FILES))) == len(FILES)
     assert_sound(cache, root)
     cache.close()
 
@@ -315,6 +314,6 @@ def test_the_cache_facade_stores_and_serves_batches(root: Path) -> None:
     (batch,) = cache.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES)
     batch.install([small_file(*file) for file in FILES], [ME])
     batch.close()
-    assert len(cache.read_files(ids(FILES))) == len(FILES)
+    assert len(served_files(directory, ids(FILES))) == len(FILES)
     assert cache.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES) == []
     cache.close()
