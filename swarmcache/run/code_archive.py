@@ -19,7 +19,9 @@ Every process reads this file from the file server. So it is a single file that 
 swarmcache, and helper processes execute it by its path, without importing the packages around it.
 
 The archive is a sequence of sections: a header, and the parts ``TASK``, ``CLIENT`` and ``DAEMON``.
-A section has the length and the CRC-32 of its body, and then a value in ``marshal``'s format.
+A section has the length and the CRC-32 of its body, and then a value in ``marshal``'s format. In
+the first two parts each module is compressed, since a process imports only some. The last is most
+of the file, and is compressed as a whole, which is smaller and decodes faster.
 
 Invariant: a module from the archive has the code and attributes that it would have without it.
 """
@@ -32,6 +34,7 @@ import select
 import sys
 import time
 import zlib
+from importlib import import_module
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -61,6 +64,8 @@ SITE_DIRECTORY = __file__.rsplit("/", 3)[0]
 INSTALLATION = f"1 {sys.hexversion:x}{sys.abiflags} {sys.base_prefix} {SITE_DIRECTORY}"
 FILE_NAME = f"{zlib.crc32(os.fsencode(INSTALLATION)):08x}.code"
 
+ZSTD_MODULE = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+
 BLOCK_BYTES = 1 << 18  # read or written between two signs of progress
 _NUMBER_BYTES = 4
 _PREFIX_BYTES = 2 * _NUMBER_BYTES
@@ -86,10 +91,16 @@ def use(last_part: int) -> str:
 
     modules: Modules = {}
     _header, *parts = _bodies(content)
-    for part in parts:
-        modules |= marshal.loads(part)  # noqa: S302 (only this user can write the file)
     sys.meta_path.insert(0, _CodeArchiveFinder(modules))
+    for number, part in enumerate(parts, TASK):
+        encoded = zstd().decompress(part) if number == DAEMON else part
+        modules |= marshal.loads(encoded)  # noqa: S302 (only this user can write the file)
     return IN_USE
+
+
+def zstd() -> ModuleType:
+    """The codec of the part ``DAEMON``. Its own modules are in the part ``CLIENT``."""
+    return import_module(ZSTD_MODULE)
 
 
 def is_in_use() -> bool:

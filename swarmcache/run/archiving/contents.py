@@ -32,6 +32,7 @@ _PARTS = {
         "swarmcache.run.task.*",
     ),
     code_archive.CLIENT: (
+        code_archive.ZSTD_MODULE,
         "encodings.idna",
         "swarmcache.engine.client.bundles",
         "swarmcache.directories.client.*",
@@ -60,6 +61,7 @@ _LEFT_OUT = (
     "swarmcache.inputs.environments.command",  # this and the next are ``swarmcache env``
     "swarmcache.inputs.environments.main",
 )
+_ZSTD_LEVEL = 9  # level 17 saves another 7 %, and takes ten seconds longer
 _TIMESTAMP_STEP_S = 1.0  # Lustre and SFTP have whole seconds
 
 
@@ -69,8 +71,10 @@ def main() -> None:
     stamps = _settled_stamps(roots)
     sections = [marshal.dumps((code_archive.INSTALLATION, stamps))]
 
-    for part in _import_parts(roots):
-        sections.append(marshal.dumps({spec.name: _entry(spec) for spec in part}))
+    *first_parts, last_part = _import_parts(roots)
+    sections += [_encoded(part, zlib.Z_DEFAULT_COMPRESSION) for part in first_parts]
+    uncompressed = _encoded(last_part, zlib.Z_NO_COMPRESSION)
+    sections.append(code_archive.zstd().compress(uncompressed, _ZSTD_LEVEL))
 
     sys.stdout.buffer.writelines(map(code_archive.section, sections))
 
@@ -161,18 +165,22 @@ def _is_linked(root: str, file: str) -> bool:
     return os.path.islink(f"{root}/{top_level}")
 
 
-def _entry(spec: ModuleSpec) -> tuple[str, bytes | None]:
+def _encoded(part: list[ModuleSpec], zlib_level: int) -> bytes:
+    return marshal.dumps({spec.name: _entry(spec, zlib_level) for spec in part})
+
+
+def _entry(spec: ModuleSpec, zlib_level: int) -> tuple[str, bytes | None]:
     """A module's path, and its compressed code; None if it must be loaded from that path."""
     from swarmcache.run.archiving.shared_objects import relocatable_image  # in no part
 
     file = str(spec.origin)
     if isinstance(spec.loader, SourceFileLoader):
         bytecode = marshal.dumps(spec.loader.get_code(spec.name))
-        return file, zlib.compress(bytecode)
+        return file, zlib.compress(bytecode, zlib_level)
 
     is_package = spec.submodule_search_locations is not None  # it needs its directory
     image = None if is_package else relocatable_image(file)
-    return file, zlib.compress(image) if image else None
+    return file, zlib.compress(image, zlib_level) if image else None
 
 
 if __name__ == "__main__":
