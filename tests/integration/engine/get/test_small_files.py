@@ -1,4 +1,4 @@
-"""Batch transfers of small files from a peer, with real daemons."""
+"""Transfers of small files from a peer, with real daemons."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ COUNT = LOOK_UP_FILES + 10
 class Pair:
     """A node that holds small files, and one that does not."""
 
-    def __init__(self, directory: Path, local: LocalDaemons) -> None:
+    def __init__(self, directory: Path, local: LocalDaemons, chunk_size: str) -> None:
         self.sources = directory / "sources"
         random = Random(1)
         for number in range(COUNT):
@@ -36,6 +36,7 @@ class Pair:
             file.write_bytes(random.randbytes(random.randint(1, 20_000)))
         self.files = sorted(path for path in self.sources.rglob("*") if path.is_file())
         self._settings = f'[file_servers.sources]\npaths = ["{self.sources}"]\n'
+        self._settings += f'[transfer]\nchunk_size = "{chunk_size}"\n'
         local.start_tracker()
         self.holder = self.start(local, "holder")
         self.cold = self.start(local, "cold")
@@ -54,14 +55,16 @@ class Pair:
 
 
 @pytest.fixture
-def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+def pair(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     monkeypatch.setattr(exchanges, "LOOK_UP_FILES", LOOK_UP_FILES)
     with LocalDaemons(tmp_path) as local:
-        yield Pair(tmp_path, local)
+        yield Pair(tmp_path, local, getattr(request, "param", "auto"))
 
 
-@pytest.mark.smoke
-def test_all_files_come_from_the_peer_in_batches(pair: Pair) -> None:
+@pytest.mark.parametrize(
+    "pair", [pytest.param("auto", marks=pytest.mark.smoke), "4MiB"], indirect=True
+)
+def test_all_files_come_from_the_peer_in_groups(pair: Pair) -> None:
     assert not any(answer.hit for answer in pair.get(pair.holder))
 
     answers = pair.get(pair.cold)
@@ -72,9 +75,8 @@ def test_all_files_come_from_the_peer_in_batches(pair: Pair) -> None:
     )
     status = pair.cold.status()["node"]
     assert status["read_bytes"] == 0
-    assert status["totals"]["requests"] == status["totals"]["from_peers_chunks"] == COUNT
-    # The tracker has no torrent for these files, so it introduced no nodes.
-    assert status["peers"] == []
+    assert status["totals"]["requests"] == COUNT
+    assert status["totals"]["from_peers_chunks"] < COUNT / 5, "many files share a chunk"
     assert all(answer.hit for answer in pair.get(pair.cold))
     directory = pair.cold.get(pair.sources)[0]
     assert sorted(os.listdir(directory)) == [b"0", b"1", b"2"]
@@ -125,7 +127,8 @@ def test_concurrent_clients_share_one_transfer(pair: Pair) -> None:
         for file, a, b in zip(pair.files, first, second, strict=True):
             assert a.cached and a == b and Path(a).read_bytes() == file.read_bytes()
 
-    assert pair.cold.status()["node"]["totals"]["from_peers_chunks"] == COUNT
+    size_bytes = sum(file.stat().st_size for file in pair.files)
+    assert pair.cold.status()["node"]["totals"]["from_peers_bytes"] == size_bytes
 
 
 def test_copies_survive_a_daemon_restart(pair: Pair, tmp_path: Path) -> None:
@@ -139,7 +142,7 @@ def test_copies_survive_a_daemon_restart(pair: Pair, tmp_path: Path) -> None:
         assert again.status()["node"]["read_bytes"] == 0
 
 
-def test_single_gets_need_no_torrent_and_become_durable(pair: Pair) -> None:
+def test_single_gets_come_from_the_peer_and_become_durable(pair: Pair) -> None:
     pair.get(pair.holder)
 
     with Client(bytes(pair.cold.socket)) as client:
@@ -150,5 +153,5 @@ def test_single_gets_need_no_torrent_and_become_durable(pair: Pair) -> None:
 
     pair.cold.wait_until_idle()
     status = pair.cold.status()["node"]
-    assert (status["peers"], status["read_bytes"], status["totals"]["requests"]) == ([], 0, 10)
+    assert (status["read_bytes"], status["totals"]["requests"]) == (0, 10)
     assert len(pair.cold.listed()) == 10

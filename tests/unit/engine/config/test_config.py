@@ -569,6 +569,8 @@ def test_variables_set_what_the_file_can_set() -> None:
     assert from_environment(TRANSFER__UPLOADS_MAX="7").transfer.uploads_max == 7
     assert from_environment(CACHE__DIR="/a:/b").cache.dirs == (Path("/a"), Path("/b"))
     assert from_environment(TRANSFER__CHUNK_SIZE="auto").transfer.chunk_size_bytes is None
+    long_chunks = from_environment(TRANSFER__CHUNK_SIZE="4MiB").transfer
+    assert [long_chunks.cut_bytes((16 << 20) + more) for more in (0, 1)] == [256 << 10, 4 << 20]
     assert from_environment(FILE_SERVERS__DEFAULT__SLOTS_MAX="2").slots_max("any") == 2
     assert from_environment(FILE_SERVERS__nfs__SLOTS_MAX="2").slots_max("nfs") == 2
     assert from_environment(SOCKET="/tmp/d.sock").daemon.socket == Path("/tmp/d.sock")
