@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import stat
 import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -140,9 +139,8 @@ def _read_trusted_link(path: str) -> tuple[str, bool]:
     with suppress(OSError):
         fd = os.open(path, O_PATH | os.O_NOFOLLOW)
         try:
-            status = os.fstat(fd)
-            is_seen = status.st_uid in (0, os.geteuid())
-            if stat.S_ISLNK(status.st_mode) and (is_seen or belongs_to_root(fd)):
+            is_seen = os.fstat(fd).st_uid in (0, os.geteuid())
+            if is_seen or belongs_to_root(fd):
                 return os.readlink("", dir_fd=fd), is_seen
         finally:
             os.close(fd)

@@ -86,6 +86,13 @@ def test_the_words_keep_their_places(top, call, expected):
     assert words == shlex.split(expected.replace("@", str(top)))
 
 
+def test_a_link_that_rsync_knows_as_roots_stays(monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: NOBODY)
+    monkeypatch.setattr(os, "fstat", lambda _: os.stat_result([0] * 10))
+
+    assert rsync_words.resolved("/proc/self/fd") == "/proc/self/fd"
+
+
 def test_rsync_tells_which_options_take_a_value():
     words = ["--delete", "a", "--time-limit", "5", "b", "--bwlimit", "9", "--stats"]
 
