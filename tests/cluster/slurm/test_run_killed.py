@@ -80,6 +80,28 @@ def test_the_epilog_leaves_nothing_of_a_killed_job(site_with_epilog, options, st
     assert site.leftovers() + on_all_nodes(site, "own/*") == []
 
 
+def test_the_epilog_keeps_what_a_killed_job_has_written_for_the_next_job_to_name(site_with_epilog):
+    site = site_with_epilog
+    (case := site.box.export / "case").mkdir()
+    site.box.put("case/input", b"data")
+    write = "srun sh -c 'hostname >$D/checkpoint'; "
+    run = f"swarmcache run --cache-dir {SCRATCH}/own --data D={case} -- bash"
+    job, output = site.submit(f"{run} <<'END'\ntrap '' TERM; {write} srun {STUBBORN_TASK}\nEND")
+    wait_for_text(output, "working", 2)
+
+    site.slurm.call("scancel", job)
+
+    site.slurm.wait_until_idle()
+    wait_until(lambda: not on_all_nodes(site, "own/*.cache"), TIMEOUT_S, "the epilog")
+    files = [path for path in on_all_nodes(site, "own/**/*") if path.is_file()]
+    assert [path.read_text() for path in files] == ["node1\n", "node2\n"]
+
+    text = wait_for_text(site.submit("swarmcache run -- true; echo exit $?")[1], "exit 0")
+    (top,) = re.findall(rf"node1, node2: .* in (\S+/swarmcache-killed-{job}-\w+):", text)
+    wait_for_text(site.submit(f"srun swarmcache rm {top}; echo exit $?")[1], "exit 0")
+    assert on_all_nodes(site, "own/*") == []
+
+
 def test_a_job_keeps_its_copies_if_only_its_swarm_is_killed(site):
     command = f"sh -c '{KILL_SWARM}; srun realpath -e $D'"
     _, output = site.submit(f"swarmcache run --data D={site.box.put('kept', b'data')} -- {command}")
