@@ -35,8 +35,9 @@ Variables = list[tuple[bytes, bytes]]
 class FetcherProcess:
     """The agent's handle on its fetcher.
 
-    ``on_copy`` gets each complete copy, and ``on_cache`` each reported cache directory. ``done``
-    means that ``Ready`` has been sent; the fetcher may bring further copies after that.
+    ``on_copy`` gets each complete copy, and ``on_cache`` each reported cache directory.
+    ``on_members`` gets the index of each bundle whose members need mounts. ``done`` means that
+    ``Ready`` has been sent; the fetcher may bring further copies after that.
     ``origins`` is its latest report of that kind.
 
     Call ``launch``, ``start``, and ``advance`` regularly and when one of ``fds`` is readable.
@@ -44,8 +45,13 @@ class FetcherProcess:
     Invariant: ``Ready`` is sent once, also if the fetcher dies.
     """
 
-    def __init__(self, on_copy: Callable[[Copy], None], on_cache: Callable[[bytes], None]) -> None:
-        self._on_copy, self._on_cache = on_copy, on_cache
+    def __init__(
+        self,
+        on_copy: Callable[[Copy], None],
+        on_cache: Callable[[bytes], None],
+        on_members: Callable[[int], None],
+    ) -> None:
+        self._on_copy, self._on_cache, self._on_members = on_copy, on_cache, on_members
         self.origins = messages.Origins()
         self.started = self.done = self._ended = self._job_started = False
         self._pid: int | None = None
@@ -148,6 +154,8 @@ class FetcherProcess:
             elif isinstance(report, messages.Placed):
                 self.placed.add(report.index)
                 self._send(report)
+            elif isinstance(report, messages.MemberMounts):
+                self._on_members(report.index)
             elif isinstance(report, messages.Origins):
                 self.origins = report
             elif isinstance(report, messages.Storing):

@@ -490,6 +490,8 @@ class Coordinator:
                 node.inputs.waiting_for = message.waiting_for
                 node.advanced_s = now_s if message.advanced else node.advanced_s
                 node.fetches = self._fetching = True
+            case messages.MemberMounts():
+                node.inputs.has_member_mounts = True
             case messages.Mounted():
                 node.has_mounts = True
             case messages.Unfit():

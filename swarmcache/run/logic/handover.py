@@ -29,6 +29,7 @@ class NodeInputs(Struct):
     input that it can neither cache nor read. ``fetched``: it has finished. ``unfit``: why the
     job must not start there, whatever its inputs. ``caches``: where its copies are.
     ``placed``: the inputs whose links lead to copies. ``protection``: its reply to ``Protect``.
+    ``has_member_mounts``: it has mounted uncached members of a bundle.
     """
 
     directories: list[str] = field(default_factory=list)
@@ -43,6 +44,7 @@ class NodeInputs(Struct):
     unfit: str = ""
     placed: set[int] = field(default_factory=set)
     protection: Protected | None = None
+    has_member_mounts: bool = False
 
 
 # What is being done, the bytes so far, their total if it is known, details, the files so far, and

@@ -444,6 +444,15 @@ class Placed(Message):
     index: int
 
 
+class MemberMounts(Message):
+    """The list of the bundle with this index needs read-only mounts (``mounts/members.py``).
+
+    A fetcher tells its agent, which passes it on if it has made them.
+    """
+
+    index: int
+
+
 class Protected(Message):
     """The reply to ``Protect``: the inputs whose originals are mounted, or why they are not."""
 
@@ -603,7 +612,7 @@ WatcherOrder = Release | Granted | CutOff | CacheRemoved
 _StartReport = KeyWanted | Hello | Probed | Chosen | Serving
 _InputReport = Linked | Storing | Fetching | Cached | Origins | Mounted | Unusable | Unfit
 _DeliveryReport = ReleaseWanted | Released | Accompanying | Undelivered
-_LinkReport = TookView | Placed | Protected
+_LinkReport = TookView | Placed | MemberMounts | Protected
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
 _JobReport = Reply | Observing | Disturbed | Observed | Alive | Problem | _DeliveryReport
 Report = _StartReport | _InputReport | _LinkReport | Timed | Ready | _JobReport | _EndReport

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import partial
 
@@ -26,6 +26,7 @@ from swarmcache.run import system_calls
 from swarmcache.run.logic.protocol import Input
 from swarmcache.run.mounts import namespace
 from swarmcache.run.workspace import links
+from swarmcache.system.linux import O_PATH
 from swarmcache.system.procfs import read_mountinfo, unescaped
 from swarmcache.values.paths import is_below, is_within, with_ancestors
 
@@ -42,25 +43,64 @@ def protect_originals(
     The mounts are in the first of the ``link_directories``. ``holding`` is the one for the record
     of the job's namespace, which is created if the job has none, and ends with ``stack``.
     """
-    if namespace.find([holding]) is None and (
-        cause := namespace.create(os.fsdecode(holding), stack)
-    ):
-        return cause
-    jobs_namespace = namespace.find([holding])
-    assert jobs_namespace is not None
-
     try:
-        points = _mount_points()
         for index, given in inputs.items():
-            place = os.path.join(link_directories[0], b"original-%d" % index)
-            holder = jobs_namespace.holder
-            mount = partial(_mount_original, given.path, place, points, holder)
-            path = jobs_namespace.call_inside(mount, _MOUNT_MAX_S)
+            place = _place_of(link_directories[0], index)
+            path = _call_inside(partial(_mount_original, given.path, place), holding, stack)
             for directory in link_directories:
                 links.point(directory, given, path)
     except OSError as error:
         return str(error.strerror)
     return ""
+
+
+def mount_directories(
+    directories: Callable[[], list[bytes]],
+    link_directory: bytes,
+    index: int,
+    holding: bytes,
+    stack: ExitStack,
+) -> str:
+    """Mount real ``directories`` below an input's ``entry_of``. Returns the obstacle, or ""."""
+    try:
+        mount = partial(_mount_all, directories(), _place_of(link_directory, index))
+        _call_inside(mount, holding, stack)
+    except OSError as error:
+        return str(error.strerror)
+    return ""
+
+
+def entry_of(link_directory: bytes, index: int) -> bytes:
+    """The directory that stands for "/" in the read-only paths of an input."""
+    return _place_of(link_directory, index) + b"/entry"
+
+
+def locate(original: bytes) -> tuple[bytes, bytes]:
+    """The path of an original below ``entry_of``, and the directory to mount for it."""
+    path = _without_links(original)
+    return path, path if os.path.isdir(path) else os.path.dirname(path)
+
+
+def _place_of(link_directory: bytes, index: int) -> bytes:
+    return os.path.join(link_directory, b"original-%d" % index)
+
+
+def _call_inside(
+    mount: Callable[[Collection[bytes], int], bytes | None], holding: bytes, stack: ExitStack
+) -> bytes:
+    """Call ``mount`` in the job's namespace, which is created if need be. Raises OSError.
+
+    It gets the ``_mount_points`` outside the namespace, and a process that stays in it.
+    """
+    if namespace.find([holding]) is None and (
+        cause := namespace.create(os.fsdecode(holding), stack)
+    ):
+        raise OSError(0, cause)
+    jobs_namespace = namespace.find([holding])
+    assert jobs_namespace is not None
+
+    work = partial(mount, _mount_points(), jobs_namespace.holder)
+    return jobs_namespace.call_inside(work, _MOUNT_MAX_S)
 
 
 def _mount_points() -> list[bytes]:
@@ -70,32 +110,36 @@ def _mount_points() -> list[bytes]:
 def _mount_original(
     original: bytes, place: bytes, host_points: Collection[bytes], holder: int
 ) -> bytes:
-    """In the job's namespace: mount an input below ``place``, and return its path there.
+    """Mount an input below ``place``, and return its path there. Raises OSError."""
+    path, directory = locate(original)
+    _mount_all([directory], place, host_points, holder)
+    return place + b"/entry" + path
 
-    ``host_points``: the ``_mount_points`` outside the namespace. ``holder``: a process that stays
-    in it. Raises OSError.
-    """
-    path = _without_links(original)
-    directory = path if os.path.isdir(path) else os.path.dirname(path)
-    top = _top_for(directory, host_points)
+
+def _mount_all(
+    directories: list[bytes], place: bytes, host_points: Collection[bytes], holder: int
+) -> None:
+    """Mount directories below ``place``. Its ``entry`` comes last, so a failure exposes none."""
     entry, mounted = place + b"/entry", place + b"/mounted"
-    point = os.path.normpath(mounted + top)
+    points = {top: os.path.normpath(mounted + top) for top in _tops_for(directories, host_points)}
+    for top, point in points.items():
+        os.makedirs(os.path.dirname(point), exist_ok=True)
+        os.symlink(top, point)
 
-    os.makedirs(os.path.dirname(point))
-    os.symlink(top, point)
-    os.symlink(b"/proc/%d/root%s" % (holder, mounted), entry)
-
+    outer_fd = os.open(place, O_PATH)  # this child exits soon
     os.mkdir(place + b".inside")
     system_calls.bind(place + b".inside", place)
-    os.symlink(b"mounted", entry)
-    os.makedirs(point)
-    system_calls.bind(top, point, recursive=True)
-    system_calls.make_private(point)  # or a later mount of the host would arrive writable
-    system_calls.make_read_only(point)
+    for top, point in points.items():
+        os.makedirs(point)
+        system_calls.bind(top, point, recursive=True)
+        system_calls.make_private(point)  # or a later mount of the host would arrive writable
+        system_calls.make_read_only(point)
     for below in _mount_points():
-        if is_below(below, point):
+        if is_below(below, mounted):
             _make_read_only_if_reachable(below)
-    return entry + path
+
+    os.symlink(b"mounted", entry)
+    os.symlink(b"/proc/%d/root%s" % (holder, mounted), b"entry", dir_fd=outer_fd)
 
 
 def _without_links(original: bytes) -> bytes:
@@ -108,6 +152,16 @@ def _without_links(original: bytes) -> bytes:
         if is_one_step and os.path.normpath(target) == os.path.realpath(path):
             return path
     return os.path.realpath(path)
+
+
+def _tops_for(directories: list[bytes], points: Collection[bytes]) -> list[bytes]:
+    """The ``_top_for`` each directory, without those that are within another."""
+    tops: list[bytes] = []
+    for directory in directories:
+        if not any(is_within(directory, top) for top in tops):
+            new = _top_for(directory, points)
+            tops = [new, *(top for top in tops if not is_within(top, new))]
+    return tops
 
 
 def _top_for(directory: bytes, points: Collection[bytes]) -> bytes:

@@ -113,3 +113,49 @@ def test_without_namespaces_only_a_write_protected_original_is_given(
     assert "cannot be mounted read-only" in refused.stderr and "--prefetch" in refused.stderr
     assert (started.returncode, started.stdout) == (0, "deep\n"), started.stderr
     assert "user namespace" not in started.stderr
+
+
+READ_AND_WRITE = "for path in $(grep ^/ {B}); do wc -c <$path; rm -f $path; true >$path; done; :"
+
+
+@pytest.mark.usefixtures("user_namespaces")
+@pytest.mark.parametrize("cached", [[], ["small"]])
+def test_the_uncached_members_of_a_bundle_are_read_only(tmp_path, cached):
+    write(tmp_path, {"a/large": LARGE, "b/blob": LARGE, "d/large": LARGE, "small": "s"})
+    (tmp_path / "link.wav").symlink_to(tmp_path / "b/blob")
+    lines = ["# comment", f"{tmp_path}/a/large", "link.wav", "d", *cached]
+    (tmp_path / "all.bundle").write_text("\n".join(lines))
+    task = """set -- $(grep ^/ {B}); cat $1 $2 $3/large $4 | wc -c; basename $2
+        for path in $1 $2 $3/large; do true >$path && exit 9; done
+        rm -rf $1 $3; test $# = 3 || echo edit >$4"""
+
+    done = run(tmp_path, "--data=B=all.bundle", "sh", "-c", task, **SMALL_DISK)
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == [str(3 * len(LARGE) + len(cached)), "link.wav"]
+    assert {(tmp_path / name).read_text() for name in ("a/large", "b/blob", "d/large")} == {LARGE}
+    assert (tmp_path / "small").read_text() == "s"
+    assert "its uncached members read-only" in done.stderr
+
+
+def test_a_missing_member_needs_no_namespace(run_without_namespaces, tmp_path):
+    write(tmp_path, {"small": "s", "all.bundle": "missing\nsmall\n"})
+
+    done = run_without_namespaces("--data=B=all.bundle", "cat", "{B}")
+
+    missing, copy = done.stdout.split()
+    assert (done.returncode, missing) == (0, f"{tmp_path}/missing"), done.stderr
+    assert copy.startswith(f"{tmp_path}/cache/")
+
+
+def test_without_namespaces_a_writable_member_is_withheld(run_without_namespaces, tmp_path):
+    write(tmp_path, {"mine": LARGE, "site/large": LARGE, "site/all.bundle": "../mine\nlarge\n"})
+    words = ["--data=B=site/all.bundle", "sh", "-c", READ_AND_WRITE]
+
+    refused = run_without_namespaces(*words)
+    subprocess.run(["chmod", "-R", "a-w", tmp_path / "site"], check=True)
+    started = run_without_namespaces(*words)
+
+    assert (refused.returncode, refused.stdout) == (1, ""), refused.stderr
+    assert (started.returncode, started.stdout) == (0, f"{len(LARGE)}\n"), started.stderr
+    assert "lead nowhere" in started.stderr and (tmp_path / "mine").read_text() == LARGE
