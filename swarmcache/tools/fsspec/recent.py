@@ -10,7 +10,7 @@ import io
 import os
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import NamedTuple
 
 from swarmcache.engine.client.answers import Answer
@@ -62,12 +62,14 @@ class RecentCopies:
         if _marks_at(path) != known.source_marks:
             return None
 
-        with suppress(OSError), ExitStack() as unless_same:
-            file = unless_same.enter_context(io.FileIO(known.path))
-            status = os.fstat(file.fileno())
-            if marks_of_file(status) == known.marks:
-                unless_same.pop_all()
-                return file, status.st_size
+        try:
+            file = io.FileIO(known.path)
+        except OSError:
+            return None
+        status = os.fstat(file.fileno())
+        if marks_of_file(status) == known.marks:
+            return file, status.st_size
+        file.close()
         return None
 
 
