@@ -166,6 +166,7 @@ class _Run:
         self._rest()
         self._probe_new_file()
         self._probe_latecomer([*paths, *(version.path for version in self._outputs)])
+        self._probe_batch()
         if plan.seed % directory_phase.EVERY == 1 and plan.settings.disk_bytes == math.inf:
             self._get_directory()
         self._rest()
@@ -335,6 +336,17 @@ class _Run:
             self.watch.require(
                 "a latecomer reads nothing", not read_bytes, f"{read_bytes} bytes were read again"
             )
+
+    def _probe_batch(self) -> None:
+        """A batch that forms no group, since it has only one file, costs one query and no wait."""
+        cluster = self.cluster
+        path, now_s = b"/export/small probe", cluster.engine.now_s
+        cluster.file_server.current[path] = FileVersion(path, 1, 0)
+        self.clients.want_together_at(now_s, self._alive()[0], [path])
+        self._run_until(now_s + 1.0)
+        ended = not self.clients.together
+        self.watch.require("no batch waits in vain", ended, "a batch without holders waits")
+        self._await_jobs(PROBE_MAX_S)
 
     @staticmethod
     def _holds(node: Node, version: FileVersion) -> bool:
