@@ -39,6 +39,8 @@ def tidy(job):
 def test_only_what_the_job_has_written_stays_and_is_charged(open_cache, clean_up):
     job = killed_job(open_cache())
     (job.top / "d/result").write_bytes(RESULT)
+    Tree("/e", {}).get(job.cache)
+    job.link("/e")
     (job.top / "d/edited").chmod(0o644)
     (job.top / "d/edited").write_bytes(b"in place")
 
@@ -65,6 +67,15 @@ def test_a_second_directory_of_one_job_does_not_replace_the_first(open_cache):
 
     results = job.shared.glob("swarmcache-killed-*/result")
     assert sorted(path.read_bytes() for path in results) == [b"1", b"2"]
+
+
+def test_a_job_takes_a_view_whose_lock_file_has_outlasted_it(open_cache):
+    job = killed_job(open_cache())
+    tidy(job)
+
+    job.reset()
+
+    assert os.listdir(job.top) == []
 
 
 def test_results_that_cannot_be_moved_stay_in_their_view(open_cache, monkeypatch):
@@ -96,12 +107,13 @@ def test_they_expire_only_after_their_user_was_told_also_after_a_restart(open_ca
     views.remove_told(math.inf)
     assert job.charge_bytes() >= MIB
 
+    (job.shared / "swarmcache-killed-1-untold").mkdir()
     mark.symlink_to(".")
     os.utime(mark, (100, 100), follow_symlinks=False)
     views.remove_told(99)
     assert job.kept.exists()
     views.remove_told(101)
-    assert (job.kept.exists(), job.charge_bytes()) == (False, 0)
+    assert not job.kept.exists() and job.charge_bytes() < MIB
 
 
 @pytest.mark.as_root

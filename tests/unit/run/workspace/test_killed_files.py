@@ -87,6 +87,13 @@ def test_a_link_in_place_of_a_view_is_not_followed(view, tmp_path):
     assert (tmp_path / "outside/d/input").exists()
 
 
+def test_a_link_in_place_of_a_lock_file_is_not_followed(view, tmp_path):
+    (lock := Path(f"{view}.lock")).symlink_to(lock.rename(tmp_path / "outside"))
+    write(view, {"result": "1"})
+
+    assert sweep(tmp_path) == []
+
+
 def test_on_a_full_disk_the_copies_go_first_and_the_results_never(view, tmp_path, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -120,16 +127,18 @@ def test_a_view_is_not_reset_while_its_job_may_run(view, tmp_path):
     reset_if_killed(bytes(view), resets.append)
     assert resets == []
     links.rmdir()
-    for _ in range(2):
-        reset_if_killed(bytes(view), resets.append)
-    assert resets == [bytes(view)]
+    reset_if_killed(bytes(view), resets.append)
+    assert (resets, Path(f"{view}.lock").read_text()) == ([bytes(view)], "")
 
 
-def test_a_view_whose_results_cannot_be_moved_aside_is_not_taken(view, monkeypatch):
+@pytest.mark.parametrize("may_run", [False, True])
+def test_a_view_whose_results_must_stay_there_is_not_taken(view, tmp_path, monkeypatch, may_run):
     def reset(path):
         if path == bytes(view):
             raise DaemonRefused("no space")
 
+    if may_run:
+        (tmp_path / f"sockets/{PREFIX}7-ab.paths").mkdir()
     monkeypatch.setattr(os, "dup", lambda fd: fd)
     former = Path(f"{view}.lock").read_text()
 
