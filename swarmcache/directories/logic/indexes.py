@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from operator import itemgetter
 from typing import Generic, TypeVar
 
@@ -44,6 +44,12 @@ class PathIndex(Generic[Item]):
     def overlapping(self, path: bytes) -> list[Item]:
         """The items above, at or below a path."""
         return self.covering(parent_of(path))[::-1] + self.within(path)
+
+
+def span_of(ranges: Iterable[tuple[int, int] | None]) -> tuple[int, int] | None:
+    """The smallest range that contains these; None if there are none."""
+    ends = [end for each in ranges for end in each or ()]
+    return (min(ends), max(ends)) if ends else None
 
 
 class RangeIndex(Generic[Item]):

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from blake3 import blake3
 
-from swarmcache.directories.logic.indexes import PathIndex, RangeIndex
+from swarmcache.directories.logic.indexes import PathIndex, RangeIndex, span_of
 from swarmcache.directories.logic.provenance import Provenance, State, provenance_of
 from swarmcache.directories.records.record import CachedDirectory, Listing, Record
 from swarmcache.engine.layout.user_tree import User
@@ -62,8 +62,7 @@ class CopyTable:
         """Index a copy that has got a new record."""
         record = cached.record
         records = [record, *(former for former, _ in cached.superseded)]
-        ends_ns = [end_ns for state in records for end_ns in state.ctime_span or ()]
-        span = (min(ends_ns), max(ends_ns)) if ends_ns else None
+        span = span_of(state.ctime_span for state in records)
         self._by_ctimes.setdefault(record.user, RangeIndex()).set(cached, span)
         (self.linking.discard if record.is_self_contained else self.linking.add)(cached)
 

@@ -172,8 +172,8 @@ class Packs:
         """The packs that this disk has ceased to serve since the last call."""
         with self._lock:
             withdrawn, self._withdrawn = self._withdrawn, set()
-        if withdrawn:
-            withdrawn -= self.ids()
+            withdrawn = {pack for pack in withdrawn if not self.serves(pack)}
+            withdrawn.difference_update(self._donor_keys.values() if withdrawn else ())
         return [pack for pack in withdrawn if self._replicas.objects.status(pack) is None]
 
     def manifest(self, version_id: VersionId) -> Manifest | None:

@@ -9,7 +9,6 @@ Invariant: a digest is given out only if the file's bytes were verified when the
 
 from __future__ import annotations
 
-import math
 import os
 import time
 from bisect import bisect_left
@@ -111,7 +110,7 @@ class CopyState:
             # Nodes may spell the name of one export in different ways.
             entries = [entry for entry in entries if source.aliased and entry.is_self_identifying]
 
-        first_ns, last_ns = self._ctime_span  # it tells most changed files without any decoding
+        first_ns, last_ns = self._ctime_span  # it rules out most changed files without decoding
         entries = [entry for entry in entries if first_ns <= entry.ctime_ns <= last_ns]
         if self.record.root == source.root:  # a shortcut, for the many files of an update
             found, entries = self._equal_among(entries)
@@ -122,8 +121,8 @@ class CopyState:
             yield Matches(index, list(some))
 
     @cached_property
-    def _ctime_span(self) -> tuple[float, float]:
-        return self.record.ctime_span or (-math.inf, math.inf)
+    def _ctime_span(self) -> tuple[int, int]:
+        return self.record.ctime_span or (0, -1)
 
     def _equal_among(self, entries: Sequence[Entry]) -> tuple[list[Matches], list[Entry]]:
         """Split sorted entries into those that this state has exactly so, and the others."""

@@ -14,10 +14,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import groupby
 
+from swarmcache.directories.logic.indexes import span_of
 from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.logic.site import SITE_UID, Loan, Lot, is_shareable, may_share
 from swarmcache.directories.records.charges import entry_bytes
-from swarmcache.directories.records.record import CachedDirectory, Scope
+from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.directories.store.building.copy_states import CopyState, Matches
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
@@ -68,7 +69,7 @@ class SiteFiles:
         with disk.lock:
             self._copies = [
                 CopyState(disk, cached.record, cached.listing)
-                for cached in site_copies(disk, source)
+                for cached in site_copies(disk, source, wanted.values())
             ]
 
         lenders: set[CopyState] = set()
@@ -174,14 +175,19 @@ class SiteFiles:
         return lot
 
 
-def site_copies(disk: Registry, source: DirectorySource) -> list[CachedDirectory]:
-    """The copies that may lend files to the user of a source directory."""
+def site_copies(
+    disk: Registry, source: DirectorySource, segments: Iterable[Segment]
+) -> list[CachedDirectory]:
+    """The copies that may lend files of these segments to the user of a source directory."""
     # Another daemon than root's could not check access, and its user could change the files.
     if os.geteuid() != SITE_UID or source.uid == SITE_UID:
         return []
+    span = span_of(segment.ctime_range_ns for segment in segments if segment.pack_files)
+    with disk.lock:
+        users = disk.table.users(SITE_UID)
+        copies = [it for user in users if span for it in disk.table.with_ctimes(user, *span)]
     return [
         cached
-        for user in disk.table.users(SITE_UID)
-        for cached in disk.table.within(user)
-        if cached.record.home == source.home and cached.record.scope is not Scope.EXTRACTION
+        for cached in sorted(copies, key=lambda cached: cached.record.created_s)
+        if cached.record.home == source.home
     ]

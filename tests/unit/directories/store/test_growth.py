@@ -10,6 +10,7 @@ from swarmcache.directories.records.record import directory_id
 from swarmcache.directories.store.additions import Additions
 from swarmcache.directories.store.building.local_files import LocalFiles
 from swarmcache.directories.store.protection import Protection
+from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.eviction.victims import Search
 from swarmcache.engine.wire.snapshot import Entry, Kind
@@ -54,6 +55,15 @@ def test_a_new_directory_costs_the_same_beside_many(open_cache, is_in_parent):
         tree.get(cache)
 
     assert growth(cache, get, "/d") < 1
+
+
+@pytest.mark.as_root
+def test_a_users_build_does_not_examine_the_site_copies_of_other_files(open_cache):
+    cache, tree = open_cache(), Tree("/d", {"file": b"2"}, user=User(ME.uid + 1, "ann"))
+
+    assert (
+        growth(cache, lambda _: cache.trees.site_files(tree.source, tree.user, tree.snapshot)) < 1
+    )
 
 
 def test_removing_a_directory_costs_the_same_beside_many_kept_ones(open_cache, monkeypatch):
