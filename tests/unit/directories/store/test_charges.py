@@ -11,6 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarmcache.directories.logic.overlaps import Size
+from swarmcache.directories.records.charges import Totals
 from swarmcache.directories.store import additions
 from swarmcache.directories.store.extraction import Extractions
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
@@ -224,6 +226,15 @@ def test_additions_make_other_copies_go_and_stale_counts_do_not(open_cache):
     added.unlink()
     store(cache, b"/new", bytes(6 * UNIT))
     assert old[1].exists()
+
+
+def test_the_running_totals_equal_a_recount():
+    rng, totals, charges = random.Random(0), Totals(), {}
+    for _ in range(200):
+        key, size = rng.randrange(5), Size(rng.randrange(3), rng.randrange(4))
+        charges[key] = (rng.choice(["ann", "bob"]), size)
+        totals.set(key, *charges[key])
+        totals.check(charges.values())
 
 
 def test_a_walk_that_fails_does_not_stop_an_eviction(open_cache, monkeypatch):

@@ -78,6 +78,23 @@ def test_a_copy_that_is_kept_between_the_two_checks_is_not_seized(cache, disk, m
     assert bool(disk.protection.seize(DATA, math.inf, even_pinned=True)) == (keep is pin)
 
 
+def test_a_copy_that_is_removed_between_the_two_checks_is_not_seized(cache, disk, monkeypatch):
+    Tree("/data", {"file": b"1"}).get(cache)
+    monkeypatch.setattr(disk.protection, "pins", lambda asked: disk.remove(*asked))
+
+    assert not disk.protection.seize(DATA, math.inf, even_pinned=False)
+
+
+def test_the_pins_are_told_of_just_the_copies_that_are_asked_for(cache, disk):
+    for root in ("/data", "/data/part", "/other"):
+        Tree(root, {"file": b"1"}).get(cache)
+        pin(disk, directory_id(ME, root.encode()))
+
+    pins = disk.protection.pins([disk.get(DATA), disk.get(OTHER)])
+
+    assert pins == {DATA: {ME.uid}, OTHER: {ME.uid}}
+
+
 def link_in_snapshot(cache, target):
     Tree("/other", {"link": Link(bytes(target))}).get(cache)
 
