@@ -6,6 +6,7 @@ import json
 import os
 import sys
 import threading
+import tracemalloc
 from importlib.resources import files
 from random import Random
 from types import SimpleNamespace
@@ -113,6 +114,13 @@ def test_another_key_or_prologue_fails_the_first_message_for_good(psk, prologue)
         responder.write()
 
 
+def test_an_unfinished_handshake_yields_no_keys():
+    initiator = Handshake(PSK, b"", initiator=True)
+    initiator.write()
+    with pytest.raises(AssertionError, match="cannot split"):
+        initiator.split()
+
+
 def test_a_public_key_of_low_order_is_refused():
     initiator = Handshake(PSK, b"", initiator=True)
     initiator.write()
@@ -156,7 +164,7 @@ def test_records_have_keys_of_their_own_for_each_direction_and_connection():
 
 
 def test_the_key_of_records_is_replaced_by_their_bytes(monkeypatch):
-    sizes = [60, 8, 1, 66, 1, 1]  # with their tags, the key is used up after the second and fourth
+    sizes = [59, 8, 1, 65, 1, 1]  # with their tags: 99 bytes, then 98 and some more
     same_key = ciphers()
     before = [sealed_record(same_key, bytes(size)) for size in sizes]
     monkeypatch.setattr(noise, "REKEY_BYTES", 99)
@@ -166,7 +174,7 @@ def test_the_key_of_records_is_replaced_by_their_bytes(monkeypatch):
         sealed.append(sealed_record(end, bytes(size)))
         keys.append(end.seal_record.__self__._key)
 
-    assert [keys.index(key) for key in keys] == [0, 0, 2, 2, 4, 4]
+    assert [keys.index(key) for key in keys] == [0, 0, 2, 2, 2, 5]
     assert [it in before for it in sealed] == [True, True, False, False, False, False]
     assert [opened_record(end, it) for it in sealed] == list(map(bytes, sizes))
 
@@ -196,6 +204,19 @@ def test_a_library_without_encrypt_into_makes_and_checks_the_same_records(monkey
     assert opened_record(ciphers(), sealed) == data
     with pytest.raises(AuthenticationFailed):
         opened_record(ciphers(), sealed[:-16] + bytes(16))
+
+
+def test_a_record_is_decrypted_without_a_copy():
+    end, data = ciphers(), memoryview(bytearray(RECORD_MAX_BYTES))
+    sealed = memoryview(sealed_record(end, data))
+    tracemalloc.start()
+    try:
+        end.open_record(sealed, data)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < RECORD_MAX_BYTES / 10
 
 
 def test_nothing_opens_after_a_bad_record():
