@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
 from swarmcache.engine.client.threads import side_by_side
-from swarmcache.engine.wire.snapshot import Snapshot
 from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError
 from swarmcache.run.fetcher import neighbours, notices
 from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
@@ -229,7 +228,7 @@ class Mounting:
 
     def _plan(self, root: bytes, answer: DirectoryAnswer, budget: int) -> Tree:
         """Decide which entries of a copy are mounted, aiming at no more than ``budget`` mounts."""
-        tree = Tree(root, os.path.realpath(answer.copy_path), Snapshot(answer.snapshot), self._job)
+        tree = Tree(root, os.path.realpath(answer.copy_path), answer.snapshot, self._job)
         tree.judge(self._projects.project_of(tree))
         choose(tree.top, budget, tree.packages())
         return tree

@@ -14,14 +14,14 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import compress, groupby
+from itertools import chain, compress, groupby
 
 from msgspec import Struct
 
 from swarmcache.directories.logic.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
 from swarmcache.directories.logic.orders import OrderedDirectory, Orders
 from swarmcache.engine.client.threads import side_by_side
-from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot
+from swarmcache.engine.wire.snapshot import Entry, Kind, decode_segment, orders_in, valid_segments
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.hub_records import is_store, repository_of
 from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
@@ -48,7 +48,8 @@ class Job(Struct, frozen=True):
 class Tree:
     """A cached directory. Call ``judge`` first. Paths are those of the originals."""
 
-    def __init__(self, root: bytes, copy: bytes, snapshot: Snapshot, job: Job) -> None:
+    def __init__(self, root: bytes, copy: bytes, snapshot: bytes, job: Job) -> None:
+        """Raises BadMessage if the snapshot is invalid."""
         self.root = root
         self.top = Directory(root)
         self.noexec_programs: set[bytes] = set()  # they stay originals
@@ -58,7 +59,8 @@ class Tree:
         self._copy = copy
         self._disk = user_directory_of(copy)
         self._is_noexec = is_noexec(copy)
-        self._snapshot = snapshot
+        self._compressed: list[bytes] = []  # the segments
+        self._orders = orders_in(snapshot)
         self._job = job
 
         self._directories = {root: self.top}  # without those in ``_originals``
@@ -69,16 +71,18 @@ class Tree:
         self._names_hashes: Counter[bytes] = Counter()  # by directory: the sum over its names
 
         self._segments: dict[bytes, set[int]] = defaultdict(set)  # with each directory's entries
+        self.layout = layout_of(chain.from_iterable(self._load(snapshot)))
 
-        start = root + b"/"
-        self.layout = layout_of(
-            (start + entry.name, entry.kind is _DIRECTORY)
-            for index in range(len(snapshot.segments))
-            for entry in self._decode(index)
-        )
+    def _load(self, snapshot: bytes) -> Iterator[list[tuple[bytes, bool]]]:
+        """Validate and keep each segment. Yields its paths, and whether each is a directory."""
+        start = self.root + b"/"
+        for compressed, entries, _ in valid_segments(snapshot):
+            self._compressed.append(compressed)
+            self._job.on_progress()
+            yield [(start + entry.name, entry.kind is _DIRECTORY) for entry in entries]
 
     def entries(self) -> Iterator[tuple[bytes, Entry]]:
-        return self._entries_of(range(len(self._snapshot.segments)))
+        return self._entries_of(range(len(self._compressed)))
 
     def entries_outside_wholes(self) -> Iterator[tuple[bytes, Entry]]:
         """The entries of the directories that the job sees on the file server."""
@@ -107,7 +111,7 @@ class Tree:
 
     def _decode(self, segment: int) -> list[Entry]:
         self._job.on_progress()
-        return self._snapshot.segments[segment].entries()
+        return decode_segment(self._compressed[segment])
 
     def copy_of(self, path: bytes) -> bytes:
         return self._copy + path.removeprefix(self.root)
@@ -189,7 +193,7 @@ class Tree:
 
     def _siblings(self) -> Iterator[tuple[Directory, list[Entry]]]:
         """Each run of entries with the same parent, unless that is in an original."""
-        for index in range(len(self._snapshot.segments)):
+        for index in range(len(self._compressed)):
             runs = groupby(self._decode(index), lambda entry: entry.name.rpartition(b"/")[0])
             for parent_name, entries in runs:
                 parent_path = self.root + b"/" + parent_name if parent_name else self.root
@@ -337,7 +341,7 @@ class Tree:
                 if entry.kind is _DIRECTORY:
                     directory.subdirectories.add(name)
 
-        orders = Orders.decode(self._snapshot.orders)
+        orders = Orders.decode(self._orders)
         is_known = all(orders.arrange(each.name, each.names) for each in found.values())
         return list(found.values()) if is_known else None
 

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.engine.wire.snapshot import Entry, Kind, encode_snapshot
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.mount_policy import Project
 from swarmcache.run.logic.mounts import choose
@@ -50,7 +50,7 @@ def scanned(tmp_path, budget=6):
     shell(copy, "rm few/out; cp -p ../far1 few/out")
     entries = [entry_of(root, path) for path in sorted(root.rglob("*"), key=bytes)]
     job = Job(Exclusions(Options([], None, False, None)), lambda _: False, lambda: None)
-    tree = Tree(bytes(root), bytes(copy), Snapshot(encode_snapshot(entries)), job)
+    tree = Tree(bytes(root), bytes(copy), encode_snapshot(entries), job)
     tree.judge(Project())
     choose(tree.top, budget)
     return tree

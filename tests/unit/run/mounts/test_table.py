@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.engine.wire.snapshot import Entry, Kind, encode_snapshot
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic import mounts
 from swarmcache.run.logic.mount_policy import Project
@@ -42,7 +42,7 @@ def tree_of(root, sizes):
         while name := os.path.dirname(name):
             entries[name] = Entry(name.encode(), Kind.DIRECTORY)
 
-    snapshot = Snapshot(encode_snapshot([entries[name] for name in sorted(entries)]))
+    snapshot = encode_snapshot([entries[name] for name in sorted(entries)])
     job = Job(Exclusions(Options([], None, False, None)), lambda _: False, lambda: None)
     tree = Tree(bytes(root), bytes(root), snapshot, job)
     tree.judge(Project())

@@ -6,7 +6,8 @@ import random
 import pytest
 
 from swarmcache.engine.wire import snapshot
-from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.engine.wire.snapshot import Entry, Kind, encode_snapshot
+from swarmcache.errors import BadMessage
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.mount_policy import Project
 from swarmcache.run.logic.mounts import choose
@@ -47,7 +48,7 @@ def random_entries(rng, copy, start=b""):
 
 def plan(kind, copy, entries, options, project):
     job = Job(Exclusions(options), lambda _: False, lambda: None)
-    tree = kind(ROOT, copy, Snapshot(encode_snapshot(entries)), job)
+    tree = kind(ROOT, copy, encode_snapshot(entries), job)
     tree.judge(project)
     choose(tree.top, 30, tree.packages())
 
@@ -74,3 +75,17 @@ def test_ordinary_files_get_the_verdicts_that_each_would_get_alone(tmp_path, mon
 
     expected = plan(TreeOfSingleVerdicts, copy, entries, options, project)
     assert plan(Tree, copy, entries, options, project) == expected
+
+
+def test_a_tree_validates_its_snapshot_in_the_pass_that_finds_the_layout(tmp_path, monkeypatch):
+    job = Job(Exclusions(Options([], None, False, None)), lambda _: False, lambda: None)
+    decoded, decode = [], snapshot._decode_with_sparse
+    monkeypatch.setattr(
+        snapshot, "_decode_with_sparse", lambda data: decoded.append(data) or decode(data)
+    )
+
+    tree = Tree(ROOT, bytes(tmp_path), encode_snapshot([Entry(b"pyvenv.cfg", Kind.FILE)]), job)
+
+    assert tree.layout.environments == {ROOT} and len(decoded) == 1
+    with pytest.raises(BadMessage, match="invalid entry"):
+        Tree(ROOT, bytes(tmp_path), encode_snapshot([Entry(b"../a", Kind.FILE)]), job)
