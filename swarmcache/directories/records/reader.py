@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import cached_property
 from glob import escape, glob
+from operator import attrgetter
 
 from swarmcache.directories.logic.provenance import Provenance
-from swarmcache.directories.logic.views import State
 from swarmcache.directories.records.given import Ledger, read_given
 from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.directories.records.table import CopyTable, RecordFiles, read_records
@@ -28,6 +28,8 @@ from swarmcache.system.linux import O_PATH
 from swarmcache.values.ids import VersionId
 from swarmcache.values.locations import OWN_DIRECTORY
 from swarmcache.values.views import behind_view, view_of
+
+_state_of = attrgetter("st_ino", "st_size", "st_mtime_ns")  # equal to ``Given.in_view``
 
 
 class RecordReader:
@@ -46,7 +48,7 @@ class RecordReader:
         self._objects_path = f"{cache}/{OWN_DIRECTORY}/objects"
         self._objects: ObjectFiles | None = None
         self._given: dict[bytes, Ledger] = {}  # by view
-        self._sources: dict[bytes, dict[tuple[State, bytes], bytes]] = {}  # by view, state and name
+        self._sources: dict[bytes, dict[tuple[object, bytes], bytes]] = {}  # by view, state, name
         self._resources = ExitStack()
 
         with suppress(OSError):
@@ -82,8 +84,7 @@ class RecordReader:
     def is_of_job(self, path: bytes, status: os.stat_result) -> bool:
         """Whether a job has made or changed the file or link at a path in the user's directory."""
         source, view = behind_view(path).removeprefix(self._top), view_of(path)
-        given = self._given_to(view).get(source) if view else None
-        if given and given.in_view == (status.st_ino, status.st_size, status.st_mtime_ns):
+        if view and self.given_in(os.path.dirname(path))(os.path.basename(path), status):
             return False
         if view and self._is_in_renamed_directory(view, source, status):
             return False
@@ -101,14 +102,19 @@ class RecordReader:
             return found is Provenance.JOB
         return True
 
+    def given_in(self, directory: bytes) -> Callable[[bytes, os.stat_result], bool]:
+        """For a directory of a view: a quick test of whether a name is as the daemon gave it."""
+        view = view_of(directory)
+        given, start = self._given_to(view), directory.removeprefix(view) + b"/"
+        return lambda name, status: (given.get(start + name) or ())[:3] == _state_of(status)
+
     def _is_in_renamed_directory(self, view: bytes, source: bytes, status: os.stat_result) -> bool:
         """Whether an entry is unchanged, and was given in a directory that is no longer there."""
         if view not in self._sources:
             given = self._given_to(view).items()
             self._sources[view] = {(it.in_view, os.path.basename(at)): at for at, it in given if it}
 
-        state = State(status.st_ino, status.st_size, status.st_mtime_ns)
-        former = self._sources[view].get((state, os.path.basename(source)))
+        former = self._sources[view].get((_state_of(status), os.path.basename(source)))
         return former is not None and not os.path.lexists(view + os.path.dirname(former))
 
     def _given_to(self, view: bytes) -> Ledger:
