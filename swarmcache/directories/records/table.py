@@ -142,7 +142,8 @@ class CopyTable:
     def _listed_states(self, user: User, path: bytes) -> Iterator[State]:
         """Yield all that the user's copies may have put at a path."""
         for cached in self.covering(user, path):
-            for record, listing in [(cached.record, cached.listing), *cached.superseded]:
+            # The earlier states first: an update asks about the files that it is to replace.
+            for record, listing in [*cached.superseded, (cached.record, cached.listing)]:
                 yield from _states_in(record, listing, path)
 
 

@@ -14,7 +14,7 @@ import os
 import stat
 import threading
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import filterfalse
 
@@ -152,9 +152,9 @@ class _Walk:
         census = None if record.scope is Scope.SELECTION else Census(record, self.files)
 
         for index in range(len(listing.firsts)):
-            entries = listing.segment(index).values()
+            entries = listing.segment(index)
             if census is not None:
-                census.count(entries)
+                census.count(entries.values())
             yield self._add_segment(entries)
 
         if census is not None and not listing.lost:
@@ -166,16 +166,14 @@ class _Walk:
             self.added -= Size(record.stored_bytes, record.inodes - 1)
         yield STATUS_TOKENS
 
-    def _add_segment(self, entries: Collection[Entry]) -> int:
+    def _add_segment(self, entries: Mapping[bytes, Entry]) -> int:
         """Count the growth of a segment's writable files, and return the segment's tokens."""
-        tokens = len(entries)
-        for entry in entries:
-            if entry.kind is Kind.DIRECTORY:
-                tokens += STATUS_TOKENS
-            elif entry.kind is Kind.FILE and self.record.is_writable(entry.name):
-                self._add_growth(entry)
-                tokens += STATUS_TOKENS
-        return tokens
+        examined = [entry.kind for entry in entries.values()].count(Kind.DIRECTORY)
+        for name in self.record.writable_among(list(entries)):
+            if entries[name].kind is Kind.FILE:
+                self._add_growth(entries[name])
+                examined += 1
+        return len(entries) + examined * STATUS_TOKENS
 
     def _add_tree(self, top: bytes) -> Iterator[int]:
         """Count all at and below an unlisted path, and yield the tokens for each entry."""

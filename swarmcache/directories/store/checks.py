@@ -174,7 +174,7 @@ class CopyCheck:
         if not are_sealed(statuses, record.user, is_editable=self._files.modes.editable):
             self._unsealed.add(index)
 
-        plain = record.plain_among(entries)
+        plain = {entry.name for entry in record.plain_among(entries)}
         if linked := [
             e.name for e, it in zip(entries, statuses, strict=True) if it and it.st_nlink > 1
         ]:

@@ -72,7 +72,7 @@ def computed_digests(record: Record, listing: Listing, index: int, files: UserFi
     """The digests of a written segment, from its files; none if one has changed. Raises OSError."""
     checksum = record.checksums.get(index)
     packed = packed_among(listing.segment(index).values())
-    plain = list(filter(record.is_plain, packed))
+    plain = record.plain_among(packed)
 
     for entries in [plain] if plain == packed else [plain, packed]:
         found = read_and_hash(files, record.root, entries)
@@ -87,7 +87,7 @@ def changed_files(record: Record, listing: Listing, index: int, files: UserFiles
     Without stored digests, a difference counts for all of them.
     """
     packed = packed_among(listing.segment(index).values())
-    plain = list(filter(record.is_plain, packed))
+    plain = record.plain_among(packed)
     stored = stored_digests(record, listing, index)
     if stored is None:
         has_sizes = all(_has_size(files, record, entry) for entry in plain)

@@ -33,7 +33,6 @@ from swarmcache.directories.views.relinking import (
     Found,
     relinking_extraction,
     relinking_segment,
-    small_files_of,
 )
 from swarmcache.directories.views.view import View
 from swarmcache.engine.wire.snapshot import Entry, Kind
@@ -159,21 +158,19 @@ class Filler:
     def _add_segment(
         self, cached: CachedDirectory, record: Record, listing: Listing, index: int
     ) -> None:
-        entries = listing.segment(index)
-        for entry in entries.values():
+        entries = listing.segment(index).values()
+        for entry in entries:
             if entry.kind is Kind.DIRECTORY:
                 self._add_directory(record.path_of(entry.name))
 
-        plain = small_files_of(record, entries.values())
-        with relinking_segment(self._disk, cached, record, index, plain, self._shared) as small:
+        with relinking_segment(self._disk, cached, record, index, entries, self._shared) as small:
             sources = [_verified(record.root, entry, status) for entry, status in small]
             rest = self._link_quickly(record.root, sources)
 
-        names = entries.keys() - {entry.name for entry, _ in small}
-        names.update(path[len(record.root) + 1 :] for path, _ in rest)
-        for name in sorted(names):
-            if entries[name].kind is not Kind.DIRECTORY:
-                self._add_entry(record, listing, entries[name])
+        linked = {entry.name for entry, _ in small} - {record.name_of(path) for path, _ in rest}
+        for entry in entries:
+            if entry.name not in linked and entry.kind is not Kind.DIRECTORY:
+                self._add_entry(record, listing, entry)
 
     def _link_quickly(self, root: bytes, sources: list[Found]) -> list[Found]:
         """Hard-link the usual ones among the entries below ``root``, and return the others."""

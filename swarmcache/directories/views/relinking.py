@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import time
 from array import array
-from collections.abc import Collection, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from swarmcache.directories.records.record import CachedDirectory, Record
@@ -38,14 +38,15 @@ def relinking_segment(
     cached: CachedDirectory,
     record: Record,
     index: int,
-    small_files: Collection[Entry],
+    entries: Iterable[Entry],
     files: UserFiles,
 ) -> Iterator[list[Examined]]:
-    """Let the block change links to the read-only small files of a segment.
+    """Let the block change links to the read-only small files among a segment's entries.
 
     Yields them with their statuses, except those that a request for a single file has made
     replicas. No request replaces a file during the block.
     """
+    small_files = record.plain_among(entries)
     with cached.checking, disk.replicas.lock:
         statuses = files.statuses(record.root, small_files)
         written_ns = record.written_ns.get(index, disk.owners.started_ns)
@@ -68,12 +69,6 @@ def _without_replicas(disk: Registry, record: Record, examined: list[Examined]) 
         for entry, status in examined
         if not (entry.name in names and disk.editor.replica_at(record.path_of(entry.name), status))
     ]
-
-
-def small_files_of(record: Record, entries: Collection[Entry]) -> list[Entry]:
-    """The entries that are ``Record.is_plain``, quickly."""
-    plain = record.plain_among(entries)
-    return [entry for entry in entries if entry.name in plain]
 
 
 @contextmanager

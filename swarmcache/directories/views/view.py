@@ -20,7 +20,6 @@ from swarmcache.directories.views.relinking import (
     CopyChanged,
     relinking_extraction,
     relinking_segment,
-    small_files_of,
 )
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
@@ -90,13 +89,13 @@ class View:
         inodes_in = lru_cache(_LISTED_MAX)(partial(_inodes_in, files))
         for index in range(len(listing.firsts)):
             on_progress()
-            entries = small_files_of(record, listing.segment(index).values())
+            entries = listing.segment(index).values()
             with relinking_segment(self._disk, cached, record, index, entries, shared) as small:
                 top = self.top + record.root + b"/"
                 for entry, status in small:
                     parent, _, name = (path := top + entry.name).rpartition(b"/")
                     # Any other file may be a replica that the shared copy no longer has.
-                    is_shared = status and (name, status.st_ino) in inodes_in(parent)
+                    is_shared = status and inodes_in(parent).get(name) == status.st_ino
                     if is_shared and path not in kept:
                         files.unlink(path)
 
@@ -155,8 +154,8 @@ class View:
         with self._disk.files(self.user, chmod=False) as shared:
             while pending:
                 directory = pending.pop()
-                shared_entries = _inodes_in(shared, directory.removeprefix(self.top))
-                for name, _ in _inodes_in(files, directory) - shared_entries:
+                shared_entries = _inodes_in(shared, directory.removeprefix(self.top)).items()
+                for name, _ in _inodes_in(files, directory).items() - shared_entries:
                     path = directory + b"/" + name
                     if (status := files.status(path)) is None:
                         continue
@@ -191,10 +190,10 @@ def tops_of_killed(files: UserFiles) -> list[bytes]:
     return sorted(top for top in tops if is_directory(files.status(top)))
 
 
-def _inodes_in(files: UserFiles, directory: bytes) -> set[tuple[bytes, int]]:
-    """The name and inode of each entry, which costs no call per file; none if it is unreachable."""
+def _inodes_in(files: UserFiles, directory: bytes) -> dict[bytes, int]:
+    """The inode of each entry by name, which costs no call per file; none if it is unreachable."""
     with suppress(OSError), os.scandir(files.directory(directory)) as entries:
         inodes = {entry.name: entry.inode() for entry in entries}
         names = os.fsencode("/".join(inodes)).split(b"/")  # in one call
-        return set(zip(names, inodes.values(), strict=False))
-    return set()
+        return dict(zip(names, inodes.values(), strict=False))
+    return {}

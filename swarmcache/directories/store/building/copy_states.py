@@ -315,7 +315,7 @@ class KeptFiles:
         if not state.is_version_of(self._source):
             self.from_parts |= known.keys() - self._doubtful.keys()
 
-        plain = state.record.plain_among([theirs for _, theirs in matches.pairs])
+        plain = {it.name for it in state.record.plain_among([it for _, it in matches.pairs])}
         checked = [
             ours for ours, theirs in matches.pairs if ours.name in known and theirs.name in plain
         ]

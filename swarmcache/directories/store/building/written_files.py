@@ -156,8 +156,7 @@ class WrittenFiles:
         self._invalidate_damaged()
         for index, (unpacked, unpacked_ns) in sorted(self._unconfirmed.items()):
             entries = self._snapshot.segments[index].entries()
-            kept_names = record.plain_among(entries) - unpacked
-            kept = [entry for entry in entries if entry.name in kept_names]
+            kept = [entry for entry in record.plain_among(entries) if entry.name not in unpacked]
             examined_ns = record.written_ns[index]
             statuses = files.statuses(record.root, kept)
             if all(each and each.st_ctime_ns <= examined_ns for each in statuses):

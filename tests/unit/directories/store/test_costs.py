@@ -76,6 +76,12 @@ def test_an_update_of_every_segment_decodes_the_snapshots_a_few_times(open_cache
         lacking = build.written.lacking(index)
         assert not local.names_among(later.snapshot.segments[index], lacking)
     assert 2 * len(files) <= len(decoded) < 2.5 * len(files)  # the old one and the new one
+
+    decoded.clear()
+    for index in build.segments:
+        lacking = build.written.lacking(index)
+        build.unpack(index, b"22" * len(lacking), snapshot.Segment.of(lacking))
+    assert len(decoded) < 1.5 * len(files)  # the old one, which describes the replaced files
     build.abort()
 
 
