@@ -69,8 +69,8 @@ class Arguments:
         option.value = option.value.removesuffix(old) + new
         self.words[option.position] = self.words[option.position].removesuffix(old) + new
 
-    def replace_last_operand(self, new: str) -> None:
-        self.words[self.operand_positions[-1]] = new
+    def replace_operand(self, index: int, new: str) -> None:
+        self.words[self.operand_positions[index]] = new
 
     def words_with(self, *flags: str) -> list[str]:
         """The words with further flags, which come after all options and so override them."""

@@ -17,7 +17,13 @@ from typing import IO
 from swarmcache.engine.wire.deliveries import Manner
 from swarmcache.run.copying import stand_ins
 from swarmcache.run.copying.arguments import Arguments
-from swarmcache.run.copying.rsync_words import is_remote, is_renamed, lists_of, resolved
+from swarmcache.run.copying.rsync_words import (
+    is_relative,
+    is_remote,
+    is_renamed,
+    lists_of,
+    resolved,
+)
 from swarmcache.run.copying.stand_ins import Change
 from swarmcache.system.job_mounts import has_mounts_below, own_directory
 from swarmcache.values.locations import DATA_VARIABLE
@@ -109,7 +115,7 @@ def _pass_groups_on(changes: Sequence[Change], writes: Writes) -> None:
 
 def _sources_in(skeleton: bytes, arguments: Arguments) -> Iterator[str]:
     """The skeleton's counterparts of the sources. A wider one would widen ``--delete`` too."""
-    marker = b"/./" if _is_relative(arguments) else b"/"
+    marker = b"/./" if is_relative(arguments) else b"/"
     for source in map(os.fsencode, arguments.operands[:-1]):
         _, name = _split(source, arguments)
         if os.path.isdir(skeleton + marker + name):
@@ -145,7 +151,7 @@ def _backup_of(change: Change, arguments: Arguments) -> bytes:
 def _dry_run(
     real: str, arguments: Arguments, overriding: Sequence[str], environ: Mapping[str, str]
 ) -> bytes:
-    """The itemized entries, with the unchanged ones. Those include what ``--link-dest`` links."""
+    """The itemized entries."""
     *sources, target = arguments.operands
     if not os.path.isdir(os.path.dirname(target.rstrip("/")) or "."):
         # rsync would stop before it lists anything, but a mount may have refused that directory.
@@ -153,7 +159,9 @@ def _dry_run(
 
     options = (each for each in arguments.options if each.name not in _NOT_FOR_DRY_RUN)
     words = [word for option in options for word in option.words()]
-    words += [*overriding, "--dry-run", "-ii", "--out-format=//%i//%n", "--", *sources, target]
+    if arguments.has("--link-dest"):
+        words.append("-ii")  # or else what it links is not listed
+    words += [*overriding, "--dry-run", "--out-format=//%i//%n", "--", *sources, target]
     return subprocess.run(
         [real, *words],
         stdin=subprocess.DEVNULL,
@@ -257,7 +265,7 @@ def _split(source: bytes, arguments: Arguments) -> tuple[bytes, bytes]:
     """The directory from which rsync names the files of a source, and the source's own name."""
     if arguments.has("--files-from"):
         return source, b""
-    if _is_relative(arguments):
+    if is_relative(arguments):
         top, marker, name = source.partition(b"/./")
         if marker:
             return top or b"/", name
@@ -265,7 +273,3 @@ def _split(source: bytes, arguments: Arguments) -> tuple[bytes, bytes]:
 
     directory, name = os.path.split(source)
     return (source, b"") if name in (b"", b".", b"..") else (directory or b".", name)
-
-
-def _is_relative(arguments: Arguments) -> bool:
-    return arguments.last_of("-R", "--relative", "--no-R", "--no-relative") in ("-R", "--relative")

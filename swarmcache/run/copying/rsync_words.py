@@ -33,6 +33,7 @@ _WITH_VALUE = (
     *("--out-format", "--log-format", "--log-file-format"),
 )
 _MERGE_RULE = re.compile(r"(?:merge|\.)[^ _]*[ _](.+)")
+_MERGING = (":", "dir-merge", ".", "merge")  # a merged file may have a ``dir-merge`` itself
 _LINKS_MAX = 40  # in one path, as in Linux
 
 
@@ -67,6 +68,10 @@ def is_renamed(arguments: Arguments) -> bool:
     return is_one_file and not (target.endswith("/") or os.path.isdir(target))
 
 
+def is_relative(arguments: Arguments) -> bool:
+    return arguments.last_of("-R", "--relative", "--no-R", "--no-relative") in ("-R", "--relative")
+
+
 def lists_of(arguments: Arguments) -> Iterator[tuple[Option, str]]:
     """The options that name a file of names or rules, each with that file's path."""
     for option in arguments.options:
@@ -79,7 +84,7 @@ def lists_of(arguments: Arguments) -> Iterator[tuple[Option, str]]:
 
 
 def resolve_links(arguments: Arguments) -> None:
-    """Replace root's links in the paths whose links rsync checks. The sources stay as they are."""
+    """Replace root's links in the paths whose links rsync checks."""
     if arguments.has("--server", "--daemon"):
         return
 
@@ -88,9 +93,43 @@ def resolve_links(arguments: Arguments) -> None:
         if path != "-":
             arguments.replace_end(option, path, resolved(path) or path)
 
+    # rsync ignores the rule files behind a link that it refuses. Then it had better write nothing.
+    if _may_read_rules_in_sources(arguments) and not _resolve_sources(arguments):
+        return
+
     has_destination = len(arguments.operands) > (0 if arguments.has("--read-batch") else 1)
     if has_destination and not is_remote(arguments.operands[-1]):
         _resolve_for_receiver(arguments)
+
+
+def _may_read_rules_in_sources(arguments: Arguments) -> bool:
+    rules = [each.value or "" for each in arguments.options if each.name in ("-f", "--filter")]
+    merges = any(rule.startswith(_MERGING) for rule in rules)
+    return merges or arguments.has("-F", "-C", "--cvs-exclude")
+
+
+def _resolve_sources(arguments: Arguments) -> bool:
+    """Replace root's links before the names that rsync sends. False if one of those is a link."""
+    follows_last = arguments.has("-L", "--copy-links", "-k", "--copy-dirlinks")
+    is_complete = True
+    for index, typed in enumerate(arguments.operands[:-1]):
+        top = _before_sent_name(typed, arguments)
+        source = (resolved(top) or top) + typed.removeprefix(top)
+        arguments.replace_operand(index, source)
+
+        entered = source if follows_last and os.path.isdir(source) else os.path.dirname(source)
+        is_complete &= resolved(entered) in (entered, None)
+    return is_complete
+
+
+def _before_sent_name(source: str, arguments: Arguments) -> str:
+    """The start of a source that does not appear at the destination."""
+    if arguments.has("--files-from"):
+        return source
+    top, separator, _ = (
+        source.partition("/./") if is_relative(arguments) else source.rpartition("/")
+    )
+    return top + separator if separator else ""
 
 
 def _resolve_for_receiver(arguments: Arguments) -> None:
@@ -104,7 +143,7 @@ def _resolve_for_receiver(arguments: Arguments) -> None:
     # rsync replaces a destination that is a link to anything but a directory.
     directory = target if os.path.isdir(target) else os.path.dirname(target.rstrip("/"))
     if (real := resolved(directory)) not in (None, directory):
-        arguments.replace_last_operand(f"{real}{target.removeprefix(directory)}")
+        arguments.replace_operand(-1, f"{real}{target.removeprefix(directory)}")
 
 
 def resolved(path: str, start: str = ".") -> str | None:

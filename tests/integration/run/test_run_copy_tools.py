@@ -216,6 +216,15 @@ def test_rsync_delivers_whatever_its_options(nfs, call):
 
 
 @needs_rsync
+def test_rsync_leaves_unchanged_hard_links_alone(nfs):
+    os.link(nfs / "a", nfs / "a2")
+
+    done = job(nfs, "rsync -aH $N/ w/ && cp new w/result && rsync -aH w/ $N/")
+
+    assert (done.returncode, (nfs / "a").stat().st_nlink) == (0, 2), done.stderr
+
+
+@needs_rsync
 @pytest.mark.parametrize(
     "call",
     [

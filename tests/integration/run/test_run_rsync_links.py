@@ -35,6 +35,7 @@ CALLS = """
     t rsync -aIb --backup-dir $S/m --partial-dir=$S/n w/ $S/f
     t rsync -a --only-write-batch=$S/batch w/ $S/o; t rsync -a --read-batch $S/batch $S/o
     t rsync -a -e ./remote host:$HOME/w/ $S/p
+    rsync -a w/ $S/t; echo '- other' >$S/t/.rsync-filter; t rsync -aF $S/t/ $S/u
     t rsync -a w/ $S/strangers/q
     t rsync -a --exclude-from=$S/strangers/list w/ $S/r
     t rsync -a w/ $S/in
