@@ -89,13 +89,9 @@ def invocation(
     if has_wrappers and words[0].endswith("/srun"):  # it bypasses the wrapper
         words[1:] = srun.rewritten(words[1:], job_environ)
     # A launcher stays outside the namespace, where its setuid helpers work.
-    if MOUNTS_VARIABLE in own and not is_launcher(words[0]):
+    if MOUNTS_VARIABLE in own and os.path.basename(words[0]) not in ("srun", "ssh"):
         words = main_command("command", own[MOUNTS_VARIABLE], *words)
     return words, context._replace(environ=job_environ)
-
-
-def is_launcher(program: str) -> bool:
-    return os.path.basename(program) in ("srun", "ssh")
 
 
 def variables_with_originals(inputs: Sequence[Input], environ: Mapping[str, str]) -> dict[str, str]:

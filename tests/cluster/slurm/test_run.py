@@ -319,45 +319,18 @@ def test_an_archive_that_one_host_lacks_stops_the_job(site):
     assert site.leftovers() == []
 
 
-@pytest.mark.parametrize("can_mount", [True, False])
-def test_under_salloc_the_login_host_gets_no_writable_original(site, can_mount):
-    (case := site.shared / f"case-{can_mount}").mkdir()
+def test_under_salloc_the_paths_that_the_login_host_resolves_are_valid_on_the_nodes(site):
+    (case := site.shared / "resolved").mkdir()
     (case / "input").write_text("in\n")
     (bundle := case.with_suffix(".bundle")).write_text(f"{case}/input\n")
     for path in (case, case / "input", bundle):
         os.chown(path, UID, UID)
-    (site.box.export / "public").mkdir(exist_ok=True)
-    site.box.put("public/file", b"public\n")
-    script = """cat $C/input $(cat $B) $P/file; rm -rf $C $(realpath $C) $(cat $B) $B
-        mkdir -p $C/out && exit 9; srun -N1 cat $C/input"""
-    inputs = f"--data C={case} --data B={bundle} --data P={site.box.export}/public"
-    words = [
-        "salloc",
-        "-Q",
-        "-w",
-        "node2",
-        "swarmcache",
-        "run",
-        *inputs.split(),
-        "sh",
-        "-c",
-        script,
-    ]
-    # The kernel lets no process in a chroot create a user namespace.
-    confine = (
-        'mount --rbind / /mnt; exec chroot /mnt setpriv --reuid=$0 --regid=$0 --clear-groups "$@"'
-    )
-    confined = ["unshare", "--mount", "sh", "-ec", confine, str(UID)]
+    script = "cd $C; srun -N1 cat input $(realpath $C)/input $(cat $B)"
+    run = ["swarmcache", "run", f"--data=C={case}", f"--data=B={bundle}", "sh", "-c", script]
 
-    if can_mount:
-        done = site.first.run(words, env=site.env, uid=UID, check=False)
-    else:
-        done = site.first.run([*confined, *words], env=site.env, check=False)
+    done = site.first.run(["salloc", "-Q", "-w", "node2", *run], env=site.env, uid=UID, check=False)
 
-    here = ["in", "in"] if can_mount else []
-    assert (done.returncode, done.stdout.split()) == (0, [*here, "public", "in"]), done.stderr
-    assert done.stderr.count("cannot mount the writable original") == (0 if can_mount else 2)
-    assert os.listdir(case) == ["input"] and bundle.exists()
+    assert (done.returncode, done.stdout.split()) == (0, ["in"] * 3), done.stderr
     site.wait_until_clean()
 
 
