@@ -115,24 +115,21 @@ def _look_fast() -> None:
 
 def _obey_limits(directory: Path) -> None:
     disk, uploads = _Device(directory / DISK), _Device(directory / UPLOADS)
-    write_piece, send_encrypted = Partial.write_piece, chunk_server.send_encrypted
+    write_piece, send = Partial.write_piece, chunk_server.ChunkServer._send_paced
 
     def write_slowly(partial, offset_bytes, data):
         disk.wait_for(len(data))
         write_piece(partial, offset_bytes, data)
 
-    def send_slowly(records, size_bytes, read, send):
-        def send_in_pieces(data):
-            while data:
-                piece_bytes = SEND_MAX_BYTES if uploads.limit.exists() else len(data)
-                piece, data = data[:piece_bytes], data[piece_bytes:]
-                uploads.wait_for(len(piece))
-                send(piece)
-
-        send_encrypted(records, size_bytes, read, send_in_pieces)
+    def send_slowly(server, sock, data):
+        while data:
+            piece_bytes = SEND_MAX_BYTES if uploads.limit.exists() else len(data)
+            piece, data = data[:piece_bytes], data[piece_bytes:]
+            uploads.wait_for(len(piece))
+            send(server, sock, piece)
 
     Partial.write_piece = write_slowly
-    chunk_server.send_encrypted = send_slowly
+    chunk_server.ChunkServer._send_paced = send_slowly
 
 
 def _keep_log(log: Path) -> None:
