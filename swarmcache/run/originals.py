@@ -31,7 +31,7 @@ def can_write(path: bytes) -> bool:
     if os.path.isdir(path):
         return _can_write_within(path)
     files = [path] if os.path.lexists(path) else members_of(path)
-    return any(side_by_side(_can_change_file, files))
+    return any(side_by_side(can_change_file, files))
 
 
 def may_write_to(given: Input) -> bool:
@@ -43,7 +43,7 @@ def may_write_to(given: Input) -> bool:
     if not os.path.lexists(given.path):  # a pattern or a prefix
         return True
     if not os.path.isdir(given.path):
-        return may_be_bundle(given.path, None) or _can_change_file(given.path)
+        return may_be_bundle(given.path, None) or can_change_file(given.path)
 
     # Links are followed, since their targets are cached too.
     pending, left = [given.path], _LOOKED_AT_MAX
@@ -62,7 +62,8 @@ def _paths_in(directory: bytes) -> Iterator[bytes]:
         yield from (entry.path for entry in entries)
 
 
-def _can_change_file(path: bytes) -> bool:
+def can_change_file(path: bytes) -> bool:
+    """``can_write`` for a path that is known to be a file."""
     if os.access(path, os.W_OK):
         return True
 

@@ -55,19 +55,10 @@ def protect_originals(
 
 
 def mount_directories(
-    directories: Callable[[], list[bytes]],
-    link_directory: bytes,
-    index: int,
-    holding: bytes,
-    stack: ExitStack,
-) -> str:
-    """Mount real ``directories`` below an input's ``entry_of``. Returns the obstacle, or ""."""
-    try:
-        mount = partial(_mount_all, directories(), _place_of(link_directory, index))
-        _call_inside(mount, holding, stack)
-    except OSError as error:
-        return str(error.strerror)
-    return ""
+    directories: list[bytes], link_directory: bytes, index: int, holding: bytes, stack: ExitStack
+) -> None:
+    """Mount real ``directories`` below an input's ``entry_of``. Raises OSError."""
+    _call_inside(partial(_mount_all, directories, _place_of(link_directory, index)), holding, stack)
 
 
 def entry_of(link_directory: bytes, index: int) -> bytes:

@@ -115,9 +115,6 @@ def test_without_namespaces_only_a_write_protected_original_is_given(
     assert "user namespace" not in started.stderr
 
 
-READ_AND_WRITE = "for path in $(grep ^/ {B}); do wc -c <$path; rm -f $path; true >$path; done; :"
-
-
 @pytest.mark.usefixtures("user_namespaces")
 @pytest.mark.parametrize("cached", [[], ["small"]])
 def test_the_uncached_members_of_a_bundle_are_read_only(tmp_path, cached):
@@ -148,14 +145,14 @@ def test_a_missing_member_needs_no_namespace(run_without_namespaces, tmp_path):
     assert copy.startswith(f"{tmp_path}/cache/")
 
 
-def test_without_namespaces_a_writable_member_is_withheld(run_without_namespaces, tmp_path):
+def test_without_namespaces_a_bundle_lists_its_originals(run_without_namespaces, tmp_path):
     write(tmp_path, {"mine": LARGE, "site/large": LARGE, "site/all.bundle": "../mine\nlarge\n"})
-    words = ["--data=B=site/all.bundle", "sh", "-c", READ_AND_WRITE]
+    words = ["--data=B=site/all.bundle", "sh", "-c", "cat $(cat {B}) | wc -c"]
 
     refused = run_without_namespaces(*words)
     subprocess.run(["chmod", "-R", "a-w", tmp_path / "site"], check=True)
     started = run_without_namespaces(*words)
 
     assert (refused.returncode, refused.stdout) == (1, ""), refused.stderr
-    assert (started.returncode, started.stdout) == (0, f"{len(LARGE)}\n"), started.stderr
-    assert "lead nowhere" in started.stderr and (tmp_path / "mine").read_text() == LARGE
+    assert (started.returncode, started.stdout) == (0, f"{2 * len(LARGE)}\n"), started.stderr
+    assert "the writable originals of its uncached members" in started.stderr
