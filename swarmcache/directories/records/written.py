@@ -17,11 +17,12 @@ from swarmcache.directories.records.given import GIVEN_PREFIX, read_given
 from swarmcache.system.confined import UNREACHABLE, open_within, status_within
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 from swarmcache.system.linux import O_PATH
-from swarmcache.values.locations import KILLED_PREFIX, LINK_MTIME_NS, VIEW_PREFIX
+from swarmcache.values.locations import EXTRACTIONS_ROOT, KILLED_PREFIX, LINK_MTIME_NS, VIEW_PREFIX
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
 CACHE_TAG = b"CACHEDIR.TAG"
 _OWN_PREFIXES = (b".swarmcache-", VIEW_PREFIX, KILLED_PREFIX)
+_ARCHIVES = EXTRACTIONS_ROOT.removeprefix(b"/")
 
 
 class Role(Enum):
@@ -34,8 +35,14 @@ class Role(Enum):
 
 
 def is_disposable(name: bytes) -> bool:
-    """Whether a name is never worth saving: bytecode, LMDB's lock, or swarmcache's own."""
-    return name in (b"__pycache__", LMDB_LOCK) or name.startswith(_OWN_PREFIXES)
+    """Whether a name is never worth saving: bytecode, LMDB's lock, or swarmcache's own.
+
+    The searches after a job's end and after its kill both go by this rule. The directory of the
+    unpacked archives has a reserved name too, but a job can write there.
+    """
+    if name.startswith(_OWN_PREFIXES):
+        return name != _ARCHIVES
+    return name in (b"__pycache__", LMDB_LOCK)
 
 
 def roles_in(view_fd: int, uid: int) -> Iterator[tuple[bytes, Role]]:

@@ -34,16 +34,16 @@ class Node:
         self._run = [SWARMCACHE, "run", f"--cache-dir={directory}/cache", *options]
         self.environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": str(socket), "HOME": "/none"}
 
-    def start(self):
+    def start(self, given="--data=C=case"):
         pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
-        words = [*self._isolated, *self._run, "--data=C=case", "sh"]
+        words = [*self._isolated, *self._run, given, "sh"]
         process = subprocess.Popen(
             words, env=self.environ, cwd=self.directory, text=True, start_new_session=True, **pipes
         )
         return Job(self._stack.enter_context(process))
 
-    def kill_after(self, script):
-        job = self.start()
+    def kill_after(self, script, given="--data=C=case"):
+        job = self.start(given)
         tree = Path(job.ask(f"{script}; realpath $C"))
         job.kill()
         (view,) = (it for it in tree.parents if it.name.startswith("swarmcache-view-"))
@@ -107,6 +107,16 @@ def test_a_killed_job_that_only_read_leaves_nothing(here):
 
     assert here.named_in(here.run("--data=C=case", "true").stderr) == []
     assert list(here.directory.glob("cache/swarmcache-killed-*")) == []
+
+
+@with_caches("new", "permanent")
+def test_of_an_unpacked_archive_only_the_results_stay(here):
+    subprocess.run(["tar", "cf", "case.tar", "case"], cwd=here.directory, check=True)
+    here.kill_after("echo 9 >$C/case/checkpoint", "--extract=C=case.tar")
+
+    (top,) = here.named_in(here.run("true").stderr)
+
+    assert [path.read_text() for path in top.rglob("*") if path.is_file()] == ["9\n"]
 
 
 @with_caches("new")
