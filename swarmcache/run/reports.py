@@ -24,6 +24,7 @@ from swarmcache.run.logic.protocol import (
 # srun splits lines of more than 1,024 bytes.
 _LINE_MAX_BYTES = 1000
 _TEXT_MAX_BYTES = 700
+_NAMED_MAX = 4
 _KIND_MAX_BYTES = 150  # fits on a line even if each byte needs an escape of six
 _PART_MAX_BYTES = 700  # base64 makes it a third longer
 
@@ -64,12 +65,17 @@ def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:
     send(Problem(text, fatal, _cut(kind, _KIND_MAX_BYTES)))
 
 
-def listed(paths: Sequence[bytes], named_max: int = 4) -> str:
-    """The first paths and the number of the others, for a problem's text."""
+def first_that_fit(paths: Sequence[bytes], named_max: int = _NAMED_MAX) -> list[bytes]:
+    """The first paths, as many as a problem's text has room for."""
     named = list(paths[:named_max])
     while len(named) > 1 and sum(map(len, named)) > _TEXT_MAX_BYTES // 2:  # room for the cause
         named.pop()
+    return named
 
+
+def listed(paths: Sequence[bytes], named_max: int = _NAMED_MAX) -> str:
+    """The first paths and the number of the others, for a problem's text."""
+    named = first_that_fit(paths, named_max)
     text = ", ".join(map(os.fsdecode, named))
     others = len(paths) - len(named)
     return f"{text} and {others:,} more" if others else text

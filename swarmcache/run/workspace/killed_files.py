@@ -21,7 +21,7 @@ from pathlib import Path
 
 from swarmcache.directories.records.written import Role, roles_in
 from swarmcache.errors import ConfigError
-from swarmcache.run.reports import listed, send_problem
+from swarmcache.run.reports import first_that_fit, listed, send_problem
 from swarmcache.run.workspace.kept_cache import FILES_NAME
 from swarmcache.run.workspace.places import socket_places
 from swarmcache.run.workspace.removal import remove_tree
@@ -175,11 +175,15 @@ def _is_own_directory(path: bytes) -> bool:
 
 
 def announce(directories: Iterable[bytes]) -> None:
-    """Name those directories of killed jobs that no job has named yet, which starts their age."""
-    if new := list(filter(_mark_as_told, directories)):
+    """Name some directories of killed jobs that no job has named yet, which starts their age."""
+    untold = [top for top in directories if not os.path.lexists(top + b"/" + TOLD_MARK)]
+    some = first_that_fit(untold)
+    if named := list(filter(_mark_as_told, some)):
+        others = len(untold) - len(some)
         send_problem(
-            f"what killed jobs had written into their inputs is on this node, in {listed(new)}:"
+            f"what killed jobs had written into their inputs is on this node, in {listed(named)}:"
             " take what you need, since it is removed after cache.max_age"
+            + (f" ('swarmcache ls' shows {others:,} more, which stay for now)" if others else "")
         )
 
 

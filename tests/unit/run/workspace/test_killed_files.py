@@ -12,6 +12,8 @@ from swarmcache.errors import DaemonRefused
 from swarmcache.run.workspace import killed_files, leftovers
 from swarmcache.run.workspace.places import Place
 from swarmcache.run.workspace.view_locks import reset_if_killed, take_view
+from swarmcache.values.locations import EXTRACTIONS_ROOT
+from swarmcache.values.views import TOLD_MARK
 from tests.support.run.workspaces import PREFIX, left_in
 from tests.support.trees import write
 from tests.support.users import ANN
@@ -144,3 +146,30 @@ def test_a_view_whose_results_must_stay_there_is_not_taken(view, tmp_path, monke
 
     assert take_view(bytes(view.parent), [b"/links"], reset).endswith(b"view-1")
     assert Path(f"{view}.lock").read_text() == former
+
+
+def test_results_in_an_unpacked_archive_stay(view, tmp_path):
+    result = f"{os.fsdecode(EXTRACTIONS_ROOT[1:])}/t.tgz-1/checkpoint"
+    write(view, {result: "1"})
+
+    assert sweep(tmp_path) == [f"{KILLED}/{result}"]
+
+
+def test_only_a_directory_that_was_named_may_expire(tmp_path, monkeypatch):
+    messages = []
+    monkeypatch.setattr(killed_files, "send_problem", messages.append)
+    directories = [tmp_path / f"swarmcache-killed-{number}-ab" for number in range(6)]
+    for directory in directories:
+        directory.mkdir()
+
+    def announce():
+        killed_files.announce(map(bytes, directories))
+        named = [it for it in directories if str(it) in " ".join(messages)]
+        assert named == [it for it in directories if os.listdir(it) == [os.fsdecode(TOLD_MARK)]]
+        return named
+
+    first = announce()
+    assert f"{6 - len(first)} more" in messages[0]
+    for _ in directories:
+        announce()
+    assert announce() == directories and "more" not in messages[-1]
