@@ -47,8 +47,9 @@ def is_disposable(name: bytes) -> bool:
 
 def roles_in(view_fd: int, uid: int) -> Iterator[tuple[bytes, Role]]:
     """Yield each entry of a user's view with its relative path, parents first. Raises OSError."""
+    ledger = read_given(view_fd, with_draft=True)
     # Without their directories, which the job may have renamed.
-    given = {(os.path.basename(at), *it.in_view) for at, it in read_given(view_fd).items() if it}
+    given = {(os.path.basename(at), *it.in_view) for at, it in ledger.items() if it}
 
     def role_of(path: bytes, status: os.stat_result, *, is_cache: bool) -> Role:
         name = os.path.basename(path)

@@ -23,7 +23,7 @@ from swarmcache.directories.logic.views import (
     Step,
     step_for,
 )
-from swarmcache.directories.records.given import encode_given
+from swarmcache.directories.records.given import DRAFT_NAME, encode_given
 from swarmcache.directories.records.record import Record, Scope
 from swarmcache.directories.store.building.admission import Allowance
 from swarmcache.directories.store.disk import Disk
@@ -124,12 +124,16 @@ class Merge:
         """Show the job the new directories when the block ends, or discard them if it fails."""
         try:
             yield
+            self._draft_record()
             self._show_new_directories()
         except BaseException:
-            self._discard_new_directories()
+            try:
+                self._discard_new_directories()
+            finally:
+                self._draft_record()
+                self._commit_record()
             raise
-        finally:
-            self._record()
+        self._commit_record()
 
     # --- single names -------------------------------------------------------------------------
 
@@ -303,18 +307,23 @@ class Merge:
             self._view.empty_directory(self._files, self._new[top], lambda: None)
             self._files.rmdir(self._new[top])
 
-    def _record(self) -> None:
+    def _draft_record(self) -> None:
         if not self._changes:
             return
 
         content = encode_given(self._changes)
-        path = self._view.top + b"/" + self._given.next_name
+        path = self._view.top + b"/" + DRAFT_NAME
         entry = Entry(b"", Kind.FILE)
         with self._files.new_file(
             entry, lambda fd: write_all(fd, content, 0), _READABLE
         ) as scratch:
             self._files.rename(scratch, path)
-        self._given.note_written(self._changes, self._files.directory(self._view.top))
+
+    def _commit_record(self) -> None:
+        if self._changes:
+            view_fd = self._files.directory(self._view.top)
+            os.rename(DRAFT_NAME, self._given.next_name, src_dir_fd=view_fd, dst_dir_fd=view_fd)
+            self._given.note_written(self._changes, view_fd)
 
 
 def _state_in_view(found: os.stat_result | None, given: Given | None) -> State | None:

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.directories.records.written import Role, roles_in
+from swarmcache.directories.views.merging import Merge
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.errors import LocalError
 from swarmcache.values.views import TOLD_MARK, killed_name
@@ -57,6 +59,25 @@ def test_a_job_that_only_read_leaves_nothing(open_cache):
     tidy(job)
 
     assert (job.top.exists(), job.kept.exists(), job.charge_bytes()) == (False, False, 0)
+
+
+def test_a_tree_that_appeared_just_before_the_daemon_died_is_no_result(open_cache, monkeypatch):
+    show = Merge._show_new_directories
+
+    def show_and_look(merge):
+        show(merge)
+        assert (job.top / "e/small").exists()
+        view_fd = os.open(job.top, os.O_RDONLY)
+        roles.update(roles_in(view_fd, ME.uid))
+        os.close(view_fd)
+
+    job, roles = killed_job(open_cache()), {}
+    Tree("/e", FILES).get(job.cache)
+    monkeypatch.setattr(Merge, "_show_new_directories", show_and_look)
+
+    job.link("/e")
+
+    assert b"e/small" in roles and Role.WRITTEN not in roles.values()
 
 
 def test_a_second_directory_of_one_job_does_not_replace_the_first(open_cache):
