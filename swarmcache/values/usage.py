@@ -37,7 +37,7 @@ PHRASES = {
     Use.HELD: "are held by programs",
     Use.IN_USE: "are in use",
     Use.YOUNG: "were used within cache.min_age",
-    Use.JOB_TREES: "are in the trees of jobs",
+    Use.JOB_TREES: "are in the trees of running or killed jobs ('swarmcache ls' names the killed)",
     Use.ADDED: "were added by jobs",
     Use.UNFINISHED: "are being fetched",
     Use.OUTPUTS: "are outputs of cf -d",

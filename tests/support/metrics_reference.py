@@ -88,7 +88,7 @@ USES = {
     Use.HELD: "Copies that a Python program holds",
     Use.IN_USE: "Copies that a process has open, or that a request works on",
     Use.YOUNG: "Copies that were used within `cache.min_age`",
-    Use.JOB_TREES: "What only the trees of `run --data` have",
+    Use.JOB_TREES: "What only the trees of `run --data` have, and the files of killed jobs",
     Use.ADDED: "Files that jobs have written among the copies",
     Use.UNFINISHED: "Running downloads, with the room that they have reserved",
     Use.OUTPUTS: "The outputs of `cf -d`",

@@ -3,6 +3,7 @@
 import errno
 import math
 import os
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,9 @@ import pytest
 from swarmcache.directories.records.written import Role, roles_in
 from swarmcache.directories.views.merging import Merge
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.eviction.refusals import Kept, refusal
 from swarmcache.errors import LocalError
+from swarmcache.values.usage import Use
 from swarmcache.values.views import TOLD_MARK, killed_name
 from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache
 from tests.support.run.views import Job
@@ -51,6 +54,16 @@ def test_only_what_the_job_has_written_stays_and_is_charged(open_cache, clean_up
     assert content(job.kept) == {"d/result": RESULT, "d/edited": b"in place"}
     assert sorted(it.name for it in job.kept.rglob("*")) == ["d", "edited", "result"]
     assert MIB <= job.charge_bytes() < 2 * MIB
+
+
+def test_a_refusal_for_their_room_says_how_to_find_them(open_cache):
+    job = killed_job(open_cache())
+    (job.top / "d/result").write_bytes(RESULT)
+    tidy(job)
+
+    text = str(refusal(Kept(Counter({Use.JOB_TREES: job.charge_bytes()}), 0), ""))
+
+    assert "killed jobs" in text and "swarmcache ls" in text
 
 
 def test_a_job_that_only_read_leaves_nothing(open_cache):
