@@ -21,8 +21,6 @@ LOCK_SUFFIX = b".lock"
 LOCK_FILE_MAX_BYTES = 4096
 # In the directory of a killed job: a symbolic link that is as old as the message to its user.
 TOLD_MARK = b".swarmcache-told"
-KILLED_NOTE = "a killed job's files take {} ('swarmcache rm' with this path removes them)"
-KILLED_STAYS = "some of this killed job's files cannot be removed"
 _JOB_NAME_MAX_BYTES = 100
 # For this long after a job has taken a view, its lock may be passing from one process to another.
 HANDOVER_S = 10.0

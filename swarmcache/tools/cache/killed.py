@@ -6,10 +6,8 @@ from swarmcache.directories.views.view import View
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.wire.local import Outcome
+from swarmcache.tools.cache.killed_outcomes import note, removal
 from swarmcache.values.paths import is_within
-from swarmcache.values.units import rounded_size
-from swarmcache.values.views import KILLED_NOTE, KILLED_STAYS
 
 
 class KilledFiles:
@@ -38,8 +36,7 @@ class KilledFiles:
         found = {top: it for top, it in (await self._listed()).items() if is_within(top, path)}
         for top, (disk, view) in found.items():
             size_bytes = await self._context.on_disk(disk.views.size_bytes, view)
-            note = KILLED_NOTE.format(rounded_size(size_bytes))
-            self._connection.send(Outcome(top, True, note, size_bytes))
+            self._connection.send(note(top, size_bytes))
             await self._connection.drained()
         return bool(found)
 
@@ -53,5 +50,5 @@ class KilledFiles:
         disk, view = (await self._listed())[path]
         size_bytes = await self._context.on_disk(disk.views.size_bytes, view)
         is_gone = await self._context.on_disk(disk.views.remove_killed, view)
-        self._connection.send(Outcome(path, is_gone, "" if is_gone else KILLED_STAYS, size_bytes))
+        self._connection.send(removal(path, size_bytes, is_gone=is_gone))
         return True

@@ -11,16 +11,14 @@ from swarmcache.engine.wire.local import Outcome
 from swarmcache.run.workspace import killed_files
 from swarmcache.run.workspace.places import socket_places
 from swarmcache.run.workspace.walking import walk
+from swarmcache.tools.cache.killed_outcomes import note, removal
 from swarmcache.values.paths import is_within
-from swarmcache.values.units import rounded_size
-from swarmcache.values.views import KILLED_NOTE, KILLED_STAYS
 
 
 def notes_at(paths: Sequence[bytes]) -> list[Outcome]:
     """A note for each directory at or below these paths."""
     found = (top for top in _directories() if any(is_within(top, path) for path in paths))
-    sizes = {top: _size_bytes(top) for top in found}
-    return [Outcome(top, True, KILLED_NOTE.format(rounded_size(n)), n) for top, n in sizes.items()]
+    return [note(top, _size_bytes(top)) for top in found]
 
 
 def remove(paths: Sequence[bytes]) -> list[Outcome]:
@@ -29,7 +27,7 @@ def remove(paths: Sequence[bytes]) -> list[Outcome]:
     for top in _directories():
         if top in paths:
             size_bytes, is_gone = _size_bytes(top), killed_files.remove(top)
-            outcomes.append(Outcome(top, is_gone, "" if is_gone else KILLED_STAYS, size_bytes))
+            outcomes.append(removal(top, size_bytes, is_gone=is_gone))
     return outcomes
 
 
