@@ -18,10 +18,10 @@ the Python API use no archive, since a cache hit imports too little to gain from
 Every process reads this file from the file server. So it is a single file that imports nothing of
 swarmcache, and helper processes execute it by its path, without importing the packages around it.
 
-The archive is a sequence of sections: a header, and the parts ``TASK``, ``CLIENT`` and ``DAEMON``.
-A section has the length and the CRC-32 of its body, and then a value in ``marshal``'s format. In
-the first two parts each module is compressed, since a process imports only some. The last is most
-of the file, and is compressed as a whole, which is smaller and decodes faster.
+The archive is a sequence of sections: a header, and the parts from ``TASK`` to ``DAEMON``. A
+section has the length and the CRC-32 of its body, and then a value in ``marshal``'s format. The
+last part is most of the file, and is compressed as a whole, which is smaller and decodes faster.
+In the others each module is compressed, since a process imports only some.
 
 Invariant: a module from the archive has the code and attributes that it would have without it.
 """
@@ -52,7 +52,8 @@ IMPORTED_S = time.monotonic()  # before any wait for the archive
 # The parts, by their number in the file. A process reads all up to the last one that it needs:
 # ``TASK`` for the wrapper of ``srun``, each task and ``exec``; ``CLIENT`` for the coordinator;
 # ``DAEMON`` for the agent, whose forks include the server and the fetcher.
-TASK, CLIENT, DAEMON = 1, 2, 3
+# ``CODEC`` has the modules that decompress ``DAEMON``.
+TASK, CLIENT, CODEC, DAEMON = 1, 2, 3, 4
 
 # The outcomes of ``use``. Importing ``enum`` would load six more files.
 IN_USE = "in use"
@@ -99,7 +100,7 @@ def use(last_part: int) -> str:
 
 
 def zstd() -> ModuleType:
-    """The codec of the part ``DAEMON``. Its own modules are in the part ``CLIENT``."""
+    """The codec of the part ``DAEMON``."""
     return import_module(ZSTD_MODULE)
 
 

@@ -6,8 +6,6 @@ import _thread
 
 import pytest
 
-from swarmcache.engine.client.threads import await_exiting_threads
-
 
 def refuse_call_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """A signal handler can then raise anywhere in a call. ``threading`` is not affected."""
@@ -15,6 +13,5 @@ def refuse_call_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise RuntimeError("can't start new thread")
 
-    await_exiting_threads()
     monkeypatch.setattr(_thread, "start_new_thread", refuse)
     monkeypatch.setattr("swarmcache.system.side_by_side.SHORTAGE_S", 0.0)  # spares later tests

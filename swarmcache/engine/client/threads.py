@@ -15,7 +15,6 @@ an exception in its own thread.
 from __future__ import annotations
 
 import _thread  # its functions are looked up on each use, because gevent replaces them
-import atexit
 import os
 import sys
 import time
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
 
     Result = TypeVar("Result")
     Report = Callable[[Any], None]
-    Task = Callable[[], None]
 
 GRACE_S = 2.0  # how long after ``timeout_s`` the daemon's reply may arrive
 CLEANUP_S = 0.5
@@ -44,13 +42,10 @@ LISTEN_S = 1.0  # see ``AwakeClock``
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
 STUCK_MAX = 8
 EXITING_MAX = 128  # more than the threads of one ``get_many``
-# How long the thread of a call waits for the next call. A new one costs as much as a small read.
-IDLE_S = 0.002
 _NEVER = float("inf")
 
 _running: dict[int, Call] = {}  # by thread
 _cancelled: set[Call] = set()  # those whose threads have not ended
-_idle: list[_IdleThread] = []  # the latest, if any
 _exiting: list[int] = []  # the kernel's ids of the latest threads whose calls have ended
 
 
@@ -60,21 +55,12 @@ def note_exit() -> None:
     del _exiting[:-EXITING_MAX]
 
 
-def _forget_exit() -> None:
-    """The current thread goes on after all."""
-    try:
-        _exiting.remove(_thread.get_native_id())
-    except ValueError:  # a fork has taken it, or later ones have displaced it
-        return
-
-
 def await_exiting_threads() -> None:
     """Wait briefly for the threads of finished calls to end.
 
-    A thread outlives its call for a moment. Meanwhile it counts against the process limit, and
+    A thread outlives its call by microseconds. Meanwhile it counts against the process limit, and
     Python 3.12 warns of a fork beside it.
     """
-    _give_to_idle_thread(None)
     end_s = time.monotonic() + POLL_S
     threads, _exiting[:] = set(_exiting) - {_thread.get_native_id()}, []
     for thread in threads:
@@ -84,8 +70,6 @@ def await_exiting_threads() -> None:
 
 os.register_at_fork(before=await_exiting_threads, after_in_child=_running.clear)
 os.register_at_fork(after_in_child=_cancelled.clear)
-os.register_at_fork(after_in_child=_idle.clear)
-atexit.register(await_exiting_threads)  # a thread that wakes up later is ended by force
 
 
 class Cancelled(BaseException):
@@ -169,12 +153,12 @@ class Call:
         on_progress: Report | None,
         cleanup_s: float,
     ) -> Generator[Result, None, None]:
-        """Run ``produce`` in another thread and yield its results; see ``stream``."""
+        """Run ``produce`` in a new thread and yield its results; see ``stream``."""
         end_s = _NEVER if timeout_s is None else time.monotonic() + timeout_s
         self._await_admission(end_s)
         relay = on_progress and (lambda progress: self._relay(on_progress, progress))
         try:
-            if not _run_in_thread(lambda: self._work(lambda: produce(relay))):
+            if not start_thread(self._work, lambda: produce(relay)):
                 self._work(lambda: produce(on_progress))
             yield from self._receive(end_s + GRACE_S)
             # Counted from now, because this process may have been suspended.
@@ -309,50 +293,6 @@ def start_thread(function: Callable[..., object], *args: object) -> bool:
     except RuntimeError:  # the job's process limit
         return False
     return True
-
-
-class _IdleThread:
-    """A thread whose call has ended, and which waits ``IDLE_S`` for another."""
-
-    def __init__(self) -> None:
-        self._given = Wakeup()
-        # ``setdefault`` decides atomically whether work or the timeout has come first.
-        self._first: dict[str, Task | None] = {}
-
-    def give(self, work: Task | None) -> bool:
-        """Have the thread run this, or end. Returns False if it has stopped waiting."""
-        is_in_time = self._first.setdefault("work", work) is work
-        self._given.set()
-        return is_in_time
-
-    def next_work(self) -> Task | None:
-        _idle[:] = [self]
-        self._given.wait(time.monotonic() + IDLE_S)
-        work = self._first.setdefault("work", None)
-        if work is not None:
-            _forget_exit()
-        return work
-
-
-def _give_to_idle_thread(work: Task | None) -> bool:
-    try:
-        return _idle.pop().give(work)
-    except IndexError:
-        return False
-
-
-def _run_in_thread(work: Task) -> bool:
-    """``start_thread`` for a call, which takes over the thread of the last one if it can."""
-    if sys.is_finalizing():  # no other thread runs any more
-        return False
-    return _give_to_idle_thread(work) or start_thread(_work_until_idle, [work])
-
-
-def _work_until_idle(queue: list[Task]) -> None:
-    """The work comes in a list, so that nothing keeps its results alive once it has run."""
-    while queue:
-        queue.pop()()
-        queue += filter(None, [_IdleThread().next_work()])
 
 
 def stream(

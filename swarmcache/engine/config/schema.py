@@ -274,8 +274,8 @@ class TransferSettings(Settings, frozen=True, kw_only=True, forbid_unknown_field
 
     buffers_max_bytes: Annotated[int, parse_buffers] = field(name="buffers_max", default=256 << 20)
     """The most memory for chunks that a node is receiving; at least `16MiB`. Each chunk in transit
-    needs a buffer of its size. The memory is allocated on demand, and freed within 4 s after the
-    last transfer.
+    needs a buffer of its size. Encryption takes up to 64 MiB more, and 8 MiB for each upload. The
+    memory is allocated on demand, and freed within 4 s after the last transfer.
     """
 
     def cut_bytes(self, size_bytes: int) -> int:

@@ -32,7 +32,6 @@ _PARTS = {
         "swarmcache.run.task.*",
     ),
     code_archive.CLIENT: (
-        code_archive.ZSTD_MODULE,
         "encodings.idna",
         "swarmcache.engine.client.bundles",
         "swarmcache.directories.client.*",
@@ -47,6 +46,7 @@ _PARTS = {
         "swarmcache.run.mounts.*",
         "swarmcache.system.service.start_up",
     ),
+    code_archive.CODEC: (code_archive.ZSTD_MODULE,),
     code_archive.DAEMON: (
         "swarmcache.engine.wire.noise",
         "swarmcache.run.plan_sealing",
