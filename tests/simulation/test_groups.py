@@ -90,6 +90,24 @@ def test_overlapping_requests_read_each_file_once(seed):
     assert not site.cluster.originals
 
 
+def test_a_holder_that_has_lost_one_file_still_sends_the_others():
+    site = Shards(2)
+    holder, other = site.nodes
+    site.get_all(holder)
+    site.finish()
+    site.run_for(SERVED_S + 1)
+    site.get_all(other)
+    site.run_until(other.disk.published)
+    lost = site.cluster.file_server.current[PATHS[-1]].version_id
+    assert lost not in other.disk.published()
+
+    site.cluster.disks.lose_disk(holder, [lost])
+    site.finish()
+
+    assert site.read_bytes == (COUNT + 1) * FILE_BYTES
+    assert not site.cluster.originals
+
+
 def test_the_files_of_a_node_that_died_are_not_waited_for():
     site = Shards(2)
     site.get_all(site.nodes[0])

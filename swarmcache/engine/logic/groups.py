@@ -243,6 +243,9 @@ class BaseGroup(FileVersion):
     members: tuple[FileVersion, ...] = field(default=(), kw_only=True, repr=False)
     layout: GroupLayout = field(default=GroupLayout(0, 0), kw_only=True, repr=False)
     split: bool = field(default=False, kw_only=True)
+    # Other nodes have its members. It is never read from the file server, because a holder that
+    # cannot serve the whole group may still have most of them.
+    is_of_holders: bool = field(default=False, kw_only=True, compare=False)
 
     @cached_property
     def member_ids(self) -> list[VersionId]:
@@ -260,10 +263,24 @@ class Group(BaseGroup):
     request: int = field(default=0, kw_only=True, compare=False)
 
     @classmethod
-    def of(cls, members: Sequence[FileVersion], request: int = 0, *, split: bool = False) -> Group:
+    def of(
+        cls,
+        members: Sequence[FileVersion],
+        request: int = 0,
+        *,
+        split: bool = False,
+        is_of_holders: bool = False,
+    ) -> Group:
         layout = layout_of_files([member.size_bytes for member in members], split=split)
         identity = (_path_of(members), layout.size_bytes, 0, members[0].origin)
-        return cls(*identity, members=tuple(members), layout=layout, split=split, request=request)
+        return cls(
+            *identity,
+            members=tuple(members),
+            layout=layout,
+            split=split,
+            is_of_holders=is_of_holders,
+            request=request,
+        )
 
 
 @dataclass(frozen=True)
@@ -273,7 +290,9 @@ class PackGroup(BaseGroup):
     @classmethod
     def of(cls, members: Sequence[FileVersion], layout: GroupLayout, *, split: bool) -> PackGroup:
         identity = (_path_of(members), layout.size_bytes, 0, members[0].origin)
-        return cls(*identity, members=tuple(members), layout=layout, split=split)
+        return cls(
+            *identity, members=tuple(members), layout=layout, split=split, is_of_holders=not split
+        )
 
 
 def _path_of(members: Sequence[FileVersion]) -> bytes:

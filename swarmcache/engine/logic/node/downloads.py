@@ -212,7 +212,7 @@ class Downloads:
 
         paused = members.is_full and members.waits_for_disk
         # A holder's group is never read from the file server, so the tracker need not know.
-        is_of_holders = isinstance(fetching.version, PackGroup) and not fetching.version.split
+        is_of_holders = isinstance(fetching.version, BaseGroup) and fetching.version.is_of_holders
         has_changed = paused != fetching.membership.paused
         if has_changed and self._session.is_registered and not is_of_holders:
             fetching.membership.set_paused(paused)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmcache.chunks import mask_to_bytes, range_mask
-from swarmcache.engine.logic.groups import PackGroup
+from swarmcache.engine.logic.groups import BaseGroup
 from swarmcache.engine.logic.node import events as ev
 from swarmcache.engine.logic.node.batched_files import BatchedFiles
 from swarmcache.engine.logic.node.downloads import Downloads
@@ -196,8 +196,8 @@ class LeasedReads:
 
 def _why_group_ends(fetching: Fetching) -> str:
     """Why a node leaves a group instead of reading under a lease; empty if it does not."""
-    if isinstance(fetching.version, PackGroup) and not fetching.version.split:
-        return "the group has lost its seeds"  # other nodes may still have most of its packs
+    if isinstance(fetching.version, BaseGroup) and fetching.version.is_of_holders:
+        return "the group has lost its seeds"
     if fetching.open_members is not None and fetching.open_members.overflows:
         return "the incomplete members of the group take too much memory"
     return ""

@@ -25,7 +25,7 @@ def bench():
     """The group has been joined, and request 1 waits for its last file."""
     bench = BatchBench()
     bench.apply(events.FilesWanted(REQUEST, FILES, "nfs", "ada"))
-    bench.from_tracker(HeldBy(bench.query().request_id, [ALL]))
+    bench.from_tracker(HeldBy(bench.query().request_id, [ALL], unheld=True))
     bench.apply(events.SpaceReserved(GROUP.version_id, GROUP.layout.chunk_size_bytes))
     bench.apply(events.ChunksRecovered(GROUP.version_id, {}))
     bench.want(FILES[2])

@@ -39,7 +39,7 @@ def grouped():
     """Ada's lookup waits for the group."""
     bench = BatchBench()
     bench.apply(ev.FilesWanted(REQUEST, FILES, "nfs", "ada"))
-    bench.from_tracker(HeldBy(bench.query().request_id, [ALL]))
+    bench.from_tracker(HeldBy(bench.query().request_id, [ALL], unheld=True))
     bench.apply(ev.SpaceReserved(GROUP.version_id, GROUP.layout.chunk_size_bytes))
     bench.apply(ev.ChunksRecovered(GROUP.version_id, {}))
     return bench
