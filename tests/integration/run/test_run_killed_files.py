@@ -2,7 +2,9 @@
 
 import os
 import re
+import shlex
 import subprocess
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -22,6 +24,12 @@ WRITTEN = {"out/checkpoint": "9\n", "log": "new\n"}
 OPTIONS = {"new": [], "kept": ["--keep-cache"], "shared": ["--share=s", "--interface=lo"]}
 
 
+def needed_in_var_tmp(directory):
+    """The quoted names in /var/tmp that hold the installation, its Python, or this directory."""
+    paths = [Path(each).resolve() for each in (SWARMCACHE, __file__, sys.base_prefix, directory)]
+    return {shlex.quote(path.parts[3]) for path in paths if path.is_relative_to("/var/tmp")}
+
+
 class Node:
     """Runs the jobs and commands of one user, with one kind of cache."""
 
@@ -29,7 +37,11 @@ class Node:
         self.directory, self._stack = directory, stack
         (directory / "var").mkdir()
         # With the common /var/tmp, the jobs of concurrent tests would get the messages.
-        script = 'mount --bind var /var/tmp; exec "$@"'
+        mounts = [
+            f"mkdir -p var/{it}; mount --rbind /var/tmp/{it} var/{it}"
+            for it in needed_in_var_tmp(directory)
+        ]
+        script = "; ".join([*mounts, "mount --rbind var /var/tmp", 'exec "$@"'])
         self._isolated = ["unshare", "--map-root-user", "--mount", "sh", "-ec", script, "sh"]
         self._run = [SWARMCACHE, "run", f"--cache-dir={directory}/cache", *options]
         self.environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": str(socket), "HOME": "/none"}
