@@ -36,6 +36,7 @@ class Node:
     def __init__(self, directory, stack, options, socket):
         self.directory, self._stack = directory, stack
         (directory / "var").mkdir()
+        (directory / "home").mkdir()
         # With the common /var/tmp, the jobs of concurrent tests would get the messages.
         mounts = [
             f"mkdir -p var/{it}; mount --rbind /var/tmp/{it} var/{it}"
@@ -44,7 +45,8 @@ class Node:
         script = "; ".join([*mounts, "mount --rbind var /var/tmp", 'exec "$@"'])
         self._isolated = ["unshare", "--map-root-user", "--mount", "sh", "-ec", script, "sh"]
         self._run = [SWARMCACHE, "run", f"--cache-dir={directory}/cache", *options]
-        self.environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": str(socket), "HOME": "/none"}
+        self.environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": str(socket)}
+        self.environ["HOME"] = str(directory / "home")  # for the secret of --share
 
     def start(self, given="--data=C=case"):
         pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
