@@ -18,7 +18,7 @@ _YES = b"y"
 
 
 def belongs_to_root(link_fd: int) -> bool:
-    """Whether root owns an open link. False if nobody answers."""
+    """Whether root owns an open link. False if the process outside does not answer."""
     with suppress(OSError), ExitStack() as stack:
         if os.fstat(link_fd).st_uid == 0:
             return True
