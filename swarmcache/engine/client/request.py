@@ -29,12 +29,12 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
+    from swarmcache.directories.views.client.follower import Follower
     from swarmcache.engine.client.answers import OnProgress
     from swarmcache.engine.client.call_hold import CallHold
     from swarmcache.engine.client.directory_options import DirectoryOptions
     from swarmcache.engine.client.files.siblings import Namesakes, Siblings
     from swarmcache.engine.client.local_socket import Connections
-    from swarmcache.run.view_follower import Follower
 
     Stage = Callable[["Request"], Iterator[Answer]]  # gives one answer per path, in order
 
@@ -111,7 +111,7 @@ class Request:
 class SiblingCheck:
     """The last stage of a request: checks the siblings of each new copy (``files/siblings.py``).
 
-    Within ``run --data``, it also updates that job's files (``run/view_follower.py``).
+    Within ``run --data``, it also updates that job's files (``views/client/follower.py``).
 
     A directory is checked once for each kind of new copy. ``selected``: answers whose
     copies have just been compared with their sources, such as those of a selection.
@@ -154,7 +154,7 @@ class SiblingCheck:
 
     def _follow(self, answer: Answer) -> None:
         with IMPORTING:
-            from swarmcache.run.view_follower import Follower
+            from swarmcache.directories.views.client.follower import Follower
 
         def get(path: bytes) -> list[Answer]:
             return list(self._request.replace(paths=[path], on_progress=None).exchanges().run())

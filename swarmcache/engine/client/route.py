@@ -64,7 +64,7 @@ def get_answers(request: Request) -> Iterator[Answer]:
     if DATA_VARIABLE not in os.environ:
         return get_shared_answers(request)
     with IMPORTING:
-        from swarmcache.run.view_follower import Follower
+        from swarmcache.directories.views.client.follower import Follower
 
     follower = Follower(os.fsencode(os.environ[DATA_VARIABLE]), request.connections)
     return follower.in_own_trees(get_shared_answers(request))
@@ -125,7 +125,7 @@ def _route(request: Request) -> Iterator[Answer]:
     if MOUNTS_VARIABLE not in os.environ:
         return _route_originals(request)
     with IMPORTING:
-        from swarmcache.run.mounted_get import get_unless_mounted
+        from swarmcache.engine.client.mounted import get_unless_mounted
 
     return get_unless_mounted(request, _route_originals)
 

@@ -24,6 +24,8 @@ from functools import partial
 
 from swarmcache.api import Client
 from swarmcache.directories.logic.provenance import has_mtime
+from swarmcache.directories.views.client.requests import OnProgress, link_into_view, reset_view
+from swarmcache.directories.views.client.surroundings import INPUT, VIEW, Surroundings
 from swarmcache.engine.client.files.link_names import replace_link
 from swarmcache.engine.layout.user_tree import NEW_MODE
 from swarmcache.engine.wire.local import ViewNews
@@ -33,8 +35,6 @@ from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.logic.private_copies import fits_private_copy, smallest_that_fit
 from swarmcache.run.logic.protocol import Cached, CacheUsers, Fetch, Kind, TookView
 from swarmcache.run.reports import send, send_problem
-from swarmcache.run.surroundings import INPUT, VIEW, Surroundings
-from swarmcache.run.view_requests import OnProgress, link_into_view, reset_view
 from swarmcache.run.workspace.view_locks import take_view
 from swarmcache.system.copies import user_directory_of
 from swarmcache.system.files.attributes import own_account, rights_of, set_attributes

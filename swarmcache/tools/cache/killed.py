@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmcache.directories.views.view import View
+from swarmcache.directories.views.daemon.view import View
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.engine.store.cache_dir import CacheDir

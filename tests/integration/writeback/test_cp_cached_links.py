@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
+from swarmcache.directories.views.client.requests import link_into_view, reset_view
 from swarmcache.engine.client.daemon_client import Client as DaemonClient
-from swarmcache.run.view_requests import link_into_view, reset_view
 from swarmcache.system.copies import user_directory_of
 from swarmcache.values.locations import LINK_MTIME_NS
 from swarmcache.writeback.copy import copy_files

@@ -4,7 +4,7 @@ import os
 from functools import partial
 from pathlib import Path
 
-from swarmcache.directories.views.handler import change_view
+from swarmcache.directories.views.daemon.handler import change_view
 from swarmcache.engine.daemon.credentials import Credentials, acting_as
 from swarmcache.engine.wire.local import LinkIntoView, ResetView
 from tests.support.directories.cached_trees import ME

@@ -6,7 +6,7 @@ from functools import partial
 
 from swarmcache.directories.daemon.driver import Directories
 from swarmcache.directories.daemon.handler import DirectoryHandler
-from swarmcache.directories.views.handler import answer_view_request, list_views
+from swarmcache.directories.views.daemon.handler import answer_view_request, list_views
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.handlers.get import GetHandler
 from swarmcache.engine.daemon.handlers.lookup import Lookup

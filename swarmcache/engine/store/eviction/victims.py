@@ -25,7 +25,7 @@ from swarmcache.directories.store.extraction import has_additions, outdate_extra
 from swarmcache.directories.store.protection import Look
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import USES, Reason, Stays, Waiver, no_waiver
-from swarmcache.directories.views.view import tops_of_views
+from swarmcache.directories.views.daemon.view import tops_of_views
 from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
 from swarmcache.engine.store.eviction.refusals import Kept
 from swarmcache.engine.store.index.cache_index import CacheIndex

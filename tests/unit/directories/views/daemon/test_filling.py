@@ -11,7 +11,7 @@ import pytest
 
 from swarmcache.directories.store.checks import CopyCheck
 from swarmcache.directories.store.extraction import Extractions
-from swarmcache.directories.views import store
+from swarmcache.directories.views.daemon import store
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.local import ViewNews
 from swarmcache.engine.wire.snapshot import Entry, Kind

@@ -12,10 +12,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.local_socket import Connections
-from swarmcache.errors import SwarmcacheError
-from swarmcache.run.surroundings import (
+from swarmcache.directories.views.client.surroundings import (
     INPUT,
     REQUESTED,
     VIEW,
@@ -23,6 +20,9 @@ from swarmcache.run.surroundings import (
     create_link,
     link_missing_entries,
 )
+from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.local_socket import Connections
+from swarmcache.errors import SwarmcacheError
 from swarmcache.values.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.values.views import behind_view, view_of
 
@@ -95,7 +95,7 @@ class Follower:
 
     def _link(self, path: bytes) -> bool:
         """Bring a path in an input up to date. Returns whether it can stand for the original."""
-        from swarmcache.run.view_requests import link_into_view
+        from swarmcache.directories.views.client.requests import link_into_view
 
         top = self._input_around(path)
         news = link_into_view(self._connections, [path], _globs_at(path, top, self._inputs[top]))

@@ -15,8 +15,8 @@ from swarmcache.directories.records.given import PagedLedger
 from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles, is_directory
-from swarmcache.directories.views.charge import ViewCharge
-from swarmcache.directories.views.relinking import (
+from swarmcache.directories.views.daemon.charge import ViewCharge
+from swarmcache.directories.views.daemon.relinking import (
     CopyChanged,
     relinking_extraction,
     relinking_segment,

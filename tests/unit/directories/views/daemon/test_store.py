@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.directories.views.handler import change_view
+from swarmcache.directories.views.daemon.handler import change_view
 from swarmcache.engine.wire.local import LinkIntoView, ResetView
 from swarmcache.errors import CacheDirUnusable
 from tests.support.directories.cached_trees import ME, open_cache

@@ -1,7 +1,7 @@
 """The record of what ``run`` has put into a job's views (``values/views.py``) on this node.
 
 The fetcher writes it into the job's directory of links. The job's own requests read and extend it
-(``view_follower.py``).
+(``follower.py``).
 """
 
 from __future__ import annotations

@@ -28,8 +28,8 @@ from swarmcache.directories.records.record import Record, Scope
 from swarmcache.directories.store.building.admission import Allowance
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.user_files import UserFiles, is_directory
-from swarmcache.directories.views.relinking import CopyChanged, Found
-from swarmcache.directories.views.view import View
+from swarmcache.directories.views.daemon.relinking import CopyChanged, Found
+from swarmcache.directories.views.daemon.view import View
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.system.files.attributes import set_attributes
 from swarmcache.system.files.disk_calls import clone, write_all

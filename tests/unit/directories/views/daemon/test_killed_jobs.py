@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.directories.records.written import Role, roles_in
-from swarmcache.directories.views.merging import Merge
+from swarmcache.directories.views.daemon.merging import Merge
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.eviction.refusals import Kept, refusal
 from swarmcache.errors import LocalError

@@ -27,14 +27,20 @@ from swarmcache.directories.records.record import (
 )
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
-from swarmcache.directories.views.merging import EntryMaker, Merge, NewLink, Order, SharedEntry
-from swarmcache.directories.views.relinking import (
+from swarmcache.directories.views.daemon.merging import (
+    EntryMaker,
+    Merge,
+    NewLink,
+    Order,
+    SharedEntry,
+)
+from swarmcache.directories.views.daemon.relinking import (
     CopyChanged,
     Found,
     relinking_extraction,
     relinking_segment,
 )
-from swarmcache.directories.views.view import View
+from swarmcache.directories.views.daemon.view import View
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.system.files.disk_calls import counts_links_as_inodes
 from swarmcache.values.batches import batches

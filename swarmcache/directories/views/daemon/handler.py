@@ -7,9 +7,9 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
-from swarmcache.directories.views.filling import Order
-from swarmcache.directories.views.relinking import CopyChanged
-from swarmcache.directories.views.store import Views
+from swarmcache.directories.views.daemon.filling import Order
+from swarmcache.directories.views.daemon.relinking import CopyChanged
+from swarmcache.directories.views.daemon.store import Views
 from swarmcache.disk import Cache
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import acting_as

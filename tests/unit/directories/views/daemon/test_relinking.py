@@ -9,7 +9,7 @@ import pytest
 from swarmcache.directories.store.checks import CopyCheck
 from swarmcache.directories.store.extraction import Extractions
 from swarmcache.directories.store.user_files import UserFiles
-from swarmcache.directories.views.relinking import (
+from swarmcache.directories.views.daemon.relinking import (
     CopyChanged,
     relinking_extraction,
     relinking_segment,

@@ -18,8 +18,8 @@ from swarmcache.directories.records.written import Role, roles_in
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.open_paths import paths_in_use
 from swarmcache.directories.store.user_files import UserFiles, is_directory
-from swarmcache.directories.views.filling import Filler, Findings, Order
-from swarmcache.directories.views.view import View, tops_of_killed, tops_of_views
+from swarmcache.directories.views.daemon.filling import Filler, Findings, Order
+from swarmcache.directories.views.daemon.view import View, tops_of_killed, tops_of_views
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.rows import Replica
 from swarmcache.system.files.process_scan import scan_processes
