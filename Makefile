@@ -2,7 +2,7 @@
 # All paths are relative, so the checkout may be anywhere, even below a name with spaces.
 
 PYTHON ?= python3
-# Debian packages for the cluster tests and benchmarks. RETURNN and mypyc need the compiler.
+# Debian packages for the cluster tests and benchmarks. RETURNN needs the compiler.
 BOX_PACKAGES = acl chromium e2fsprogs fuse3 g++ iproute2 libfuse3-dev munge openssh-sftp-server \
     pkg-config prometheus python3-dev slurm-client slurmctld slurmd sshfs systemd xfsprogs \
     libopenmpi-dev openmpi-bin openssh-client fish man-db rsync zsh \
@@ -20,7 +20,7 @@ BENCH_PACKAGES = aria2 mktorrent
 # for its fixtures, and tests/conftest.py orders the modules. "make test TEST_PROCESSES=" uses one.
 TEST_PROCESSES ?= --numprocesses $(shell expr $$(nproc) + 1) --maxprocesses 4 --dist loadfile \
     --no-loadscope-reorder
-CLUSTER_MARKERS = benchmarks or box or conda or libraries or mypyc
+CLUSTER_MARKERS = benchmarks or box or conda or libraries
 LONG_MARKERS = long or (slow and not smoke)
 # The tests that "make test" selects; empty for all.
 MARKERS = not ($(CLUSTER_MARKERS) or $(LONG_MARKERS))
