@@ -236,7 +236,7 @@ class ChunkLayout:
             raise IndexError(f"chunk {chunk} of a file that has {self.chunk_count}")
         return self.chunk_size_bytes if rest_bytes > self.chunk_size_bytes else rest_bytes
 
-    def run_bytes(self, first: int, count: int) -> int:
+    def span_bytes(self, first: int, count: int) -> int:
         """Total size of ``count`` chunks from ``first`` on. Raises IndexError."""
         last = first + count - 1
         return self.offset_bytes(last) + self.length_bytes(last) - self.offset_bytes(first)
@@ -266,7 +266,7 @@ class Manifest:
 
 
 @dataclass(frozen=True, slots=True)
-class SmallFile:
+class TinyFile:
     """A whole file in memory."""
 
     version_id: VersionId

@@ -16,7 +16,7 @@ from simulations.model.runtime import Runtime
 from simulations.model.tracker_host import ActingTrackerHost
 from simulations.model.wires import TRACKER
 from swarmcache.engine.logic.node.events import TimePassed, TrackerLost
-from swarmcache.engine.wire.control import StandsIn
+from swarmcache.engine.wire.control import ElectionState
 from swarmcache.membership.logic.failover import (
     CONNECT_S,
     ActingTrackerGone,
@@ -234,5 +234,5 @@ class FailoverDriver:
         else:
             self._later(POLL_S, self._ask, node, asked)
 
-    def _answered(self, node: Node, item: tuple[str, StandsIn]) -> None:
+    def _answered(self, node: Node, item: tuple[str, ElectionState]) -> None:
         self.post(node, NodeReplied(*item))

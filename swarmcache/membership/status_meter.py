@@ -63,11 +63,11 @@ class StatusMeter:
             downloads=self._downloads(),
             disk=DiskHealth.FULL if full else DiskHealth.OK,
             held_digest=self._held_digest,
-            standing_in=self._is_acting(),
+            is_acting=self._is_acting(),
         )
 
     def _failing(self) -> NodeStatus:
-        return NodeStatus(disk=DiskHealth.SICK, standing_in=self._is_acting())
+        return NodeStatus(disk=DiskHealth.SICK, is_acting=self._is_acting())
 
     def _scan_replicas(self, seen: tuple[int, int]) -> None:
         """Refresh the figures that need a scan of the index, at most every ``SLOW_S``.

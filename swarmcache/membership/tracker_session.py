@@ -46,8 +46,8 @@ from swarmcache.engine.wire.control import (
     Register,
     Registered,
     Renewed,
+    decode_election_state,
     decode_from_tracker,
-    decode_stands_in,
     encode,
 )
 from swarmcache.engine.wire.status import TrackerSession
@@ -345,7 +345,7 @@ class TrackerClient:
             if answered:
                 self._take(link, data)
                 return
-            answer = decode_stands_in(data)
+            answer = decode_election_state(data)
             answered = True
             timeout.cancel()
             if answer.by == node and not answer.tracker:

@@ -83,7 +83,7 @@ def _encode_frame(message):
 NETWORK_CHANNELS = {
     "to_tracker": (control.ToTracker, control.encode),
     "from_tracker": (control.FromTracker, control.encode),
-    "stand_in": (control.StandsIn, control.encode),
+    "stand_in": (control.ElectionState, control.encode),
     "peer": (control.BetweenNodes, control.encode),
     "holder": (control.AboutReplicas, control.encode),
     "donor": (control.WantFiles | control.FilesOffered, control.encode),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from swarmcache.chunks import FileVersion, SmallFile
+from swarmcache.chunks import FileVersion, TinyFile
 from swarmcache.disk import Cache
 from swarmcache.engine import config
 from tests.compat import adapter, processes
@@ -57,7 +57,7 @@ def write_cache(root, archive):
             partial.publish([user()])
         (batch,) = cache.begin_batch([version(name) for name in SMALL], CHUNK_BYTES)
         files = [
-            SmallFile(version(name).version_id, blake3(content(name)).digest(), content(name))
+            TinyFile(version(name).version_id, blake3(content(name)).digest(), content(name))
             for name in SMALL
         ]
         batch.install(files, [user()])

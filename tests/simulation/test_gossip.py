@@ -53,7 +53,7 @@ def test_all_nodes_come_to_know_all_others() -> None:
 def test_a_change_of_health_is_known_to_all_within_a_second_and_says_how_old_it_is() -> None:
     story = Story(8)
     story.run(20)
-    status = NodeStatus(free_bytes=3 << 30, disk=DiskHealth.SICK, standing_in=True)
+    status = NodeStatus(free_bytes=3 << 30, disk=DiskHealth.SICK, is_acting=True)
 
     story.cluster.handle(story.nodes[3], StatusMeasured(status))
     made_s = story.cluster.now_s

@@ -18,7 +18,7 @@ from random import Random
 import pytest
 from blake3 import blake3
 
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, TinyFile
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.downloads.partial import Partial
@@ -110,8 +110,8 @@ def install_together(
         batch.close()
 
 
-def small_file(version: FileVersion, data: bytes) -> SmallFile:
-    return SmallFile(version.version_id, blake3(data).digest(), data)
+def small_file(version: FileVersion, data: bytes) -> TinyFile:
+    return TinyFile(version.version_id, blake3(data).digest(), data)
 
 
 def recovered(cache: CacheDir) -> list[bytes]:
@@ -191,7 +191,7 @@ def run_as(uid: int, *command: str | Path) -> subprocess.CompletedProcess[bytes]
     )
 
 
-def served_files(cache: CacheDir, version_ids: Iterable[bytes]) -> list[SmallFile]:
+def served_files(cache: CacheDir, version_ids: Iterable[bytes]) -> list[TinyFile]:
     """What a peer gets of these files, each of one chunk."""
     served = []
     for version_id in version_ids:
@@ -201,5 +201,5 @@ def served_files(cache: CacheDir, version_ids: Iterable[bytes]) -> list[SmallFil
         with contextlib.closing(source):
             data = os.pread(source.fd, source.layout.size_bytes, 0)
         if manifest := cache.serving.manifest(version_id):
-            served.append(SmallFile(version_id, b"".join(manifest.digests), data))
+            served.append(TinyFile(version_id, b"".join(manifest.digests), data))
     return served

@@ -387,7 +387,7 @@ class DirectoryRequest:
             return self._finish(OverQuota(size_bytes) if size_bytes else error)
 
         portion_bytes = quota.portion_bytes // 2 if has_tried_portion else quota.portion_bytes
-        self._ration = replace(self._ration, quota=Quota(0, portion_bytes, quota.pieces_max))
+        self._ration = replace(self._ration, quota=Quota(0, portion_bytes, quota.subtrees_max))
         return self._release()
 
     def _scan_again(self, error: SourceChanged) -> list[RequestEffect]:

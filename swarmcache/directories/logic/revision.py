@@ -228,7 +228,7 @@ def _take(tree: _Tree, quota: Quota) -> tuple[set[bytes], set[bytes]]:
             needed_bytes = max(
                 0, subtree.size_bytes - subtree.cached_bytes - tree.link_bytes(subtree)
             )
-            if len(taken) == quota.pieces_max:
+            if len(taken) == quota.subtrees_max:
                 break
             if needed_bytes > left_bytes:
                 misfit = subtree

@@ -100,12 +100,12 @@ class Request:
         return None if self.end_s is None else self.end_s - self.spare_s - time.monotonic()
 
     def exchanges(
-        self, trees: Mapping[bytes, bytes] | None = None, stream: bool = False
+        self, trees: Mapping[bytes, bytes] | None = None, streamed: bool = False
     ) -> Exchanges:
         """Prepare the conversations with the daemon that request each path as a file."""
-        hold = None if stream else self.hold
+        hold = None if streamed else self.hold
         arguments = (self.connections, self.paths, self.left_s(), self.on_progress, trees)
-        return Exchanges(*arguments, stream=stream, hold=hold, began_ns=self.began_ns)
+        return Exchanges(*arguments, streamed=streamed, hold=hold, began_ns=self.began_ns)
 
 
 class SiblingCheck:

@@ -55,7 +55,7 @@ class StreamBatch:
         self._look_up = LookUp([Exchange(place, b"", each) for place, each in enumerate(sources)])
 
         number = int.from_bytes(os.urandom(_CALL_NUMBER_BYTES))
-        fields = {"stream": True, "call": number, "cancellable": connections.cancellable}
+        fields = {"streamed": True, "call": number, "cancellable": connections.cancellable}
         self._connection = self._look_up.connection = connections.connect()
         try:
             line = look_up_line(len(sources), None, **fields)

@@ -90,7 +90,7 @@ class _Request:
                 wait_s,
                 hold=_HOLD,
                 progress=progress,
-                stream=True,
+                streamed=True,
                 cancellable=self.cancellable,
             )
             self.connection.send(line, source.fd)

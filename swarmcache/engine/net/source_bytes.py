@@ -49,7 +49,7 @@ class SpanSource:
     ) -> None:
         self.source = source
         self.start = source.layout.offset_bytes(first)
-        self.end = self.start + source.layout.run_bytes(first, count)
+        self.end = self.start + source.layout.span_bytes(first, count)
         self._queued_end = self.start
         self._waiting = waiting
 

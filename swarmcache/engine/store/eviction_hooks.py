@@ -85,7 +85,7 @@ class EvictionHooks:
     # By name: the monotonic time at which each user was last refused for lack of room.
     refused_s: dict[str, float] = field(default_factory=dict)
     # Versions whose recent requests all came from ``iter_files`` or an aborted build, oldest first,
-    # with the monotonic time of the last one. See ``Cache.stream``.
+    # with the monotonic time of the last one. See ``Cache.note_streamed``.
     streamed: dict[VersionId, float] = field(default_factory=dict)
     # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
     # until it ends, and what earlier jobs have left may go at once.

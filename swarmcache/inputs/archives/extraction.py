@@ -118,7 +118,7 @@ class Extraction:
 
     def _fill(self, directory: str, name: bytes) -> tuple[Answer, Unpacker]:
         """Get the archive and unpack it. Raises SourceChanged if it has changed meanwhile."""
-        answers = self._request.exchanges(stream=True).run()
+        answers = self._request.exchanges(streamed=True).run()
         is_file = not isinstance(self._asked, Relayed)
         (archive,) = SiblingCheck(self._request).run(answers) if is_file else answers
         self._why_original = "" if archive.cached else archive.reason

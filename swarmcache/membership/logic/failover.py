@@ -1,7 +1,7 @@
 """Tracker failover: a state machine that elects an acting tracker while the tracker is down.
 
 ``tracker_session.py`` and the simulator make the connections and report how they
-ended. Routes, wire messages and JSON keys call the acting tracker a *stand-in*.
+ended. A route and two JSON keys call the acting tracker a *stand-in*.
 
 An acting tracker accepts the same sessions and runs the same state machine as the tracker, and
 discards its state when it steps down. The candidates are the live gossip members, ranked by a hash
@@ -41,7 +41,7 @@ from msgspec import Struct, field
 
 from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.logic.tracker.handover import ACTING_GRANTS_S, LEASE_S
-from swarmcache.engine.wire.control import ACTING_TRACKERS_MAX, FailoverReport, StandsIn
+from swarmcache.engine.wire.control import ACTING_TRACKERS_MAX, ElectionState, FailoverReport
 
 # Exponential backoff between attempts to reach the tracker. ``ACTING_NOTICES_S``, the time to
 # notice its return, is the maximum plus one attempt.
@@ -110,7 +110,7 @@ class NodeReplied(Struct):
     open."""
 
     node: str
-    answer: StandsIn
+    answer: ElectionState
 
 
 class NodeUnreachable(Struct):
@@ -227,7 +227,7 @@ class Election(Protocol):
     def check(self) -> None:
         """Assert the invariants."""
 
-    def answer(self, node: str, now_s: float) -> StandsIn:
+    def answer(self, node: str, now_s: float) -> ElectionState:
         """The reply to another node's query."""
 
 
@@ -365,14 +365,14 @@ class Failover:
 
     # --- queries from other nodes -----------------------------------------------------------------
 
-    def answer(self, node: str, now_s: float) -> StandsIn:
+    def answer(self, node: str, now_s: float) -> ElectionState:
         """The reply to another node's query. If we are the acting tracker, it starts a session."""
         if self._before(node, self.node):
             self._askers[node] = now_s
             if len(self._askers) > ASKERS_MAX:
                 del self._askers[next(iter(self._askers))]
         by = self.node if self.is_acting else self.session or ""
-        return StandsIn(by, tracker=self.with_tracker, able=self._able(now_s))
+        return ElectionState(by, tracker=self.with_tracker, able=self._able(now_s))
 
     def _able(self, now_s: float) -> bool:
         """Whether this node is eligible to take over."""
@@ -577,34 +577,34 @@ class Failover:
         self._end_round(now_s)
 
     def _on_reply(
-        self, node: str, answer: StandsIn, now_s: float, effects: list[FailoverEffect]
+        self, node: str, answer: ElectionState, now_s: float, effects: list[FailoverEffect]
     ) -> None:
         """Act on a node's reply.
 
         ``answer.by``: the acting tracker that it uses. ``answer.tracker``: it is connected to the
         real tracker. ``answer.able``: it is eligible to take over.
         """
-        stands_in = answer.by == node and not answer.tracker
+        acts = answer.by == node and not answer.tracker
         if node == self.node:
-            if stands_in and self.is_acting and self.session is None:
+            if acts and self.is_acting and self.session is None:
                 self._use(node, now_s, effects)
-            elif stands_in:
+            elif acts:
                 effects.append(CloseConnection(node))
             return
         asking = self._round
         if asking is None or node not in asking.waiting:
-            if stands_in:
+            if acts:
                 effects.append(CloseConnection(node))
             return
 
         asking.heard = True
-        if stands_in and (not self.is_acting or self._before(node, self.node)):
+        if acts and (not self.is_acting or self._before(node, self.node)):
             self._end("a higher-ranked node is acting tracker", now_s, effects)
             self._use(node, now_s, effects)
             self._end_round(now_s)
         elif answer.tracker:
             self._end_for_tracker(now_s, effects)
-        elif answer.by and not stands_in and answer.by != self.node:
+        elif answer.by and not acts and answer.by != self.node:
             # A redirect. That node may be unknown to us, or gone by now.
             asking.checking = False
             asking.sent = True
@@ -615,7 +615,7 @@ class Failover:
         elif answer.able and not self.is_acting and self._before(node, self.node):
             self._end_round(now_s)  # That node is about to take over.
         else:
-            if stands_in:
+            if acts:
                 effects.append(CloseConnection(node))  # It will step down and connect to us.
             self._on_no_tracker(node, now_s, effects)
 

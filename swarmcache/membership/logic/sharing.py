@@ -33,7 +33,7 @@ from msgspec import Struct
 from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.logic.timers import backoff_s
 from swarmcache.engine.logic.tracker.handover import LEASE_S
-from swarmcache.engine.wire.control import StandsIn
+from swarmcache.engine.wire.control import ElectionState
 from swarmcache.membership.logic.failover import (
     ActingTrackerGone,
     AskNode,
@@ -258,10 +258,10 @@ class Sharing:
         pending = (self._visit is not None, self._asked is not None, self._next_at_s < math.inf)
         assert not self._running or sum(pending) == (0 if elsewhere else 1), f"pending: {pending}"
 
-    def answer(self, node: str, now_s: float) -> StandsIn:
+    def answer(self, node: str, now_s: float) -> ElectionState:
         """The reply to a query. ``able``: this node may have won a term without knowing it yet."""
         by = self.node if self.is_acting else self.session or ""
-        return StandsIn(by, able=self._visit is not None and self._visit.bid is not None)
+        return ElectionState(by, able=self._visit is not None and self._visit.bid is not None)
 
     # --- the meeting place ------------------------------------------------------------------------
 
@@ -344,7 +344,7 @@ class Sharing:
             self.role, self.session = Role.MEMBER, None
             effects.append(EndActing(reason))
 
-    def _on_own_reply(self, answer: StandsIn, effects: list[SharingEffect]) -> None:
+    def _on_own_reply(self, answer: ElectionState, effects: list[SharingEffect]) -> None:
         """Use the connection to this node's own tracker, or close it if it is not needed."""
         if answer.by != self.node:
             return
@@ -374,7 +374,7 @@ class Sharing:
             effects.append(AskNode(node))
 
     def _on_reply(
-        self, node: str, answer: StandsIn, now_s: float, effects: list[SharingEffect]
+        self, node: str, answer: ElectionState, now_s: float, effects: list[SharingEffect]
     ) -> None:
         """Act on a reply. ``answer.by`` is the tracker that the queried node is or uses."""
         assert node == self._asked, "a reply without a query"

@@ -41,7 +41,7 @@ def member_fields(members: Iterable[Member], now_s: float) -> list[doc.Member]:
                 "pinned_bytes": None if disk is None else disk.pinned_bytes,
                 "uploads": None if status is None else status.uploads,
                 "downloads": None if status is None else status.downloads,
-                "standing_in": status is not None and status.standing_in,
+                "standing_in": status is not None and status.is_acting,
             }
         )
     return sorted(found, key=lambda each: each["node"])

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile, chunk_digests
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, TinyFile, chunk_digests
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import side_by_side_as
 from swarmcache.engine.daemon.local.ipc import LocalConnection
@@ -175,7 +175,7 @@ class ReplicaBatches:
             if small.version_id not in new and self._replace(file.version, small, user):
                 stored.add(small.version_id)
 
-    def _replace(self, version: FileVersion, file: SmallFile, user: User) -> bool:
+    def _replace(self, version: FileVersion, file: TinyFile, user: User) -> bool:
         """Store a file in place of an older copy, and return whether it was. Raises LocalError."""
         chunk_size_bytes = self._context.chunk_size_bytes(version.size_bytes)
         partial = self._context.cache.begin(version, chunk_size_bytes, user.name)
@@ -205,6 +205,6 @@ def _fitting(versions: Sequence[FileVersion | None]) -> list[tuple[int, FileVers
     return fitting
 
 
-def _hashed(file: _File, chunk_size_bytes: int) -> SmallFile:
+def _hashed(file: _File, chunk_size_bytes: int) -> TinyFile:
     digests = chunk_digests(chunk_size_bytes, memoryview(file.data))
-    return SmallFile(file.version.version_id, digests, file.data)
+    return TinyFile(file.version.version_id, digests, file.data)

@@ -35,7 +35,7 @@ def test_the_status_reports_space_load_and_replicas(cache: Cache) -> None:
     cache.drop(version.version_id)
 
     assert (empty.uploads, empty.downloads, empty.disk) == (3, 5, DiskHealth.OK)
-    assert empty.standing_in
+    assert empty.is_acting
     assert empty.free_bytes > 0
     assert filled.used_bytes > empty.used_bytes
     assert filled.held_digest != empty.held_digest

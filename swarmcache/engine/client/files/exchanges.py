@@ -143,19 +143,19 @@ class Exchanges:
         on_progress: Callable[[Progress], None] | None = None,
         trees: Mapping[bytes, bytes] | None = None,
         *,
-        stream: bool = False,
+        streamed: bool = False,
         hold: CallHold | None = None,
         began_ns: int | None = None,
     ) -> None:
         """Queue the paths, without opening any.
 
         ``trees``: for each file that is requested as part of a directory, that directory.
-        ``stream``: no job gets the paths, so ``cache.min_age`` need not keep the copies.
+        ``streamed``: no job gets the paths, so ``cache.min_age`` need not keep the copies.
         ``hold``: keeps the copies until the whole call returns.
         ``began_ns``: when the call began, if a batch may have fetched its files since.
         """
         self._connections = connections
-        self._stream = stream
+        self._streamed = streamed
         self._hold = hold
         self._trees = trees or {}
         names = current_names()
@@ -402,7 +402,9 @@ class Exchanges:
             self._give_up([exchange], self._fault)
             return
         try:
-            self.in_flight.ask(exchange, tree=self._trees.get(exchange.asked), stream=self._stream)
+            self.in_flight.ask(
+                exchange, tree=self._trees.get(exchange.asked), streamed=self._streamed
+            )
         except NoDescriptor as error:
             self._ask_later(exchange, error)
         except DaemonUnavailable as error:

@@ -82,7 +82,7 @@ def read_range(
     or the sink after the call has ended.
     """
     begin = layout.offset_bytes(first)
-    end = begin + layout.run_bytes(first, count)
+    end = begin + layout.span_bytes(first, count)
     source = source_for(fd, version, client)
     source.prepare()
 

@@ -269,7 +269,7 @@ class GroupTransfers:
             has_room = client_has_room(next(iter(fragments)).source.fd, path)
             window = self._reader.window(fetching.file_server, group.version_id, path, has_room)
             GroupReading(access, window, self._buffers, store).run(list(fragments), direct=direct)
-            return layout.run_bytes(effect.first, effect.count), time.monotonic() - began_s
+            return layout.span_bytes(effect.first, effect.count), time.monotonic() - began_s
         except SourceFailed as error:
             # One unreadable file must not fail the others. This ends the group on every node.
             raise SourceChanged(str(error)) from error

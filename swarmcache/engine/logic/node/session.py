@@ -88,7 +88,7 @@ class Session:
         self._incarnation = life
         self._period_s = period_s
         self._progress = progress
-        self._stood_in = False  # the last connection was to an acting tracker
+        self._was_with_acting = False  # the last connection was to an acting tracker
         self._given_up_until_s = -math.inf  # when the leases that were not adopted expire
         self._heartbeat_at_s: float | None = None
         self._sent_s = 0.0  # when the last heartbeat or registration was sent
@@ -154,13 +154,13 @@ class Session:
             self.disk,
             writes=writes,
             totals=self.totals(),
-            stood_in=self._stood_in and not is_acting,
+            from_acting=self._was_with_acting and not is_acting,
             hung=self.hung_mounts(now_s),
             failover=self._failover_report(event.failover),
             site=self._site,
         )
         self._site_due = False
-        self._stood_in = is_acting
+        self._was_with_acting = is_acting
         if not is_acting:  # it has not seen what an acting tracker was told
             self._reported = self._reported_to_tracker
             self._fallbacks_due = bool(self._unreported_fallbacks())
@@ -179,7 +179,9 @@ class Session:
         """The answer to the roll call, extended to the leases that this node has given up."""
         if report is None:
             return None
-        return FailoverReport(report.stand_ins, max(report.leases_until_s, self._given_up_until_s))
+        return FailoverReport(
+            report.acting_trackers, max(report.leases_until_s, self._given_up_until_s)
+        )
 
     def end(self, reason: str, now_s: float) -> None:
         """The connection is lost."""
@@ -324,7 +326,7 @@ class Session:
             None if self.evictions == reported else combined(self.evictions, reported, -1),
         )
         self._reported = NodeIncrease(hit_bytes, dict(self.fallbacks), self.evictions)
-        if not self._stood_in:
+        if not self._was_with_acting:
             self._reported_to_tracker = self._reported
         self._fallbacks_due = False
         return increase

@@ -22,7 +22,7 @@ from swarmcache.engine.wire.control import (
     Located,
     PacksDivided,
     ScanResult,
-    ScanTurn,
+    ScanRight,
     SnapshotId,
     Status,
     StatusRequest,
@@ -173,7 +173,7 @@ class Scans:
             self._lost_s = now_s
 
     def on_answer(
-        self, message: ScanTurn | ScanResult, now_s: float, effects: list[NodeEffect]
+        self, message: ScanRight | ScanResult, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Pass on the tracker's answer: the right to scan, or a recent snapshot."""
         request = message.request_id
@@ -181,7 +181,7 @@ class Scans:
         if sent_s is None:
             return
         del self._waiting[request]
-        if isinstance(message, ScanTurn):
+        if isinstance(message, ScanRight):
             self._scan_rights.add(request)
             effects.append(AnswerScan(request, None, now_s))
         else:

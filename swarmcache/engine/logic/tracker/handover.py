@@ -120,13 +120,13 @@ class Handover:
         while now_s - next(iter(self._gone.values())) > MASS_LOSS_S:
             self._gone.popitem(last=False)
 
-    def registered(self, node: str, stood_in: bool, now_s: float) -> None:
-        """A node has registered. ``stood_in``: it comes from an acting tracker."""
+    def registered(self, node: str, from_acting: bool, now_s: float) -> None:
+        """A node has registered. ``from_acting``: it comes from an acting tracker."""
         self._gone.pop(node, None)
         if self._alone and self._gone:  # the first node is back after all were lost
             self._roll_call = None
             self._hold(now_s)
-        elif stood_in and not self._granted:
+        elif from_acting and not self._granted:
             self._hold(now_s)
         self._alone = False
 

@@ -25,7 +25,7 @@ from msgspec import Struct, field
 from swarmcache.engine.logic.timers import Timers
 from swarmcache.engine.logic.tracker.events import TrackerEffect
 from swarmcache.engine.logic.tracker.handover import LEASE_S
-from swarmcache.engine.wire.control import EndScan, ScanResult, ScanTurn, SnapshotId, WantScan
+from swarmcache.engine.wire.control import EndScan, ScanResult, ScanRight, SnapshotId, WantScan
 from swarmcache.values.ids import VersionId
 
 SNAPSHOTS_MAX = 1 << 15  # about 15 MB; the least recently used one is forgotten
@@ -52,7 +52,7 @@ class TrackerScans:
     def __init__(
         self,
         holders: Callable[[VersionId], Collection[str]],
-        send: Callable[[str, ScanTurn | ScanResult, list[TrackerEffect]], None],
+        send: Callable[[str, ScanRight | ScanResult, list[TrackerEffect]], None],
     ) -> None:
         self._holders = holders
         self._send = send
@@ -161,7 +161,7 @@ class TrackerScans:
         del waiting[scanner]
         self._scans[key] = Scan(scanner, now_s, waiting)
         self._expiry.set(key, now_s + LEASE_S)
-        self._send(node, ScanTurn(request_id), effects)
+        self._send(node, ScanRight(request_id), effects)
 
     def _forget(self, requester: Requester) -> bytes | None:
         """Remove a request from the index, and return its directory's key if it was there."""

@@ -270,10 +270,10 @@ class TrackerState:
         if not self._replace_former(node, now_s, effects):
             return
 
-        self._handover.registered(name, message.stood_in, now_s)
+        self._handover.registered(name, message.from_acting, now_s)
         if report := message.failover:
             leases_until_s = now_s + report.leases_until_s - message.clock_s
-            self._handover.reported(name, report.stand_ins, leases_until_s, now_s)
+            self._handover.reported(name, report.acting_trackers, leases_until_s, now_s)
         self._roster.registered(name, effects)
         self._nodes.add(node)
         self._set_hung(node, message.hung)

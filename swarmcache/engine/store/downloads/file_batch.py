@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 
-from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile, split_digests
+from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, TinyFile, split_digests
 from swarmcache.engine.layout.manifest_files import SUFFIX, encode_manifest, encode_pack, is_packed
 from swarmcache.engine.layout.object_files import ObjectFiles
 from swarmcache.engine.layout.user_tree import User
@@ -89,7 +89,7 @@ class FileBatch:
         self._partials.give_back(self._reservation)
 
     def install(
-        self, files: Sequence[SmallFile], users: Sequence[User], *, is_current: bool = False
+        self, files: Sequence[TinyFile], users: Sequence[User], *, is_current: bool = False
     ) -> list[VersionId]:
         """Store files, already verified against their digests, as replicas.
 
@@ -106,7 +106,7 @@ class FileBatch:
         return [file.version_id for file in files]
 
     def _install_some(
-        self, files: Sequence[SmallFile], users: Sequence[User], is_current: bool
+        self, files: Sequence[TinyFile], users: Sequence[User], is_current: bool
     ) -> None:
         """Stage, commit and link one slice of files; remove the staged files on failure."""
         with disk_errors("store small files"):
@@ -134,7 +134,7 @@ class FileBatch:
                 self._partials.remove_written([file.version_id for file in files])
                 raise
 
-    def _write_manifests(self, files: Sequence[SmallFile]) -> list[VersionId]:
+    def _write_manifests(self, files: Sequence[TinyFile]) -> list[VersionId]:
         """Stage the manifests; returns the version ids whose manifests share one file.
 
         That file is named after the first of them, and any other manifest after its own version id.
@@ -153,7 +153,7 @@ class FileBatch:
             )
         return [version_id for version_id, _ in packed]
 
-    def _write(self, file: SmallFile) -> Replica:
+    def _write(self, file: TinyFile) -> Replica:
         """Stage a file; returns its row."""
         version, layout = self._wanted[file.version_id]
         name = file.version_id.hex()
@@ -184,7 +184,7 @@ class FileBatch:
         stamp = self._objects.restamp(replica.version_id, replica.stamp, replica.path)
         return replica.version_id, stamp
 
-    def _link(self, files: Sequence[SmallFile], user: User, is_current: bool) -> None:
+    def _link(self, files: Sequence[TinyFile], user: User, is_current: bool) -> None:
         versions = [self._wanted[file.version_id][0] for file in files]
         for path, error in self._link_new(user, versions, is_current).items():
             log.info("no link for uid %d to %s: %s", user.uid, os.fsdecode(path), error)

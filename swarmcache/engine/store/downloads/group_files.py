@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from swarmcache.chunks import Manifest, SmallFile
+from swarmcache.chunks import Manifest, TinyFile
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.groups import (
     MEMBER_CHUNK_BYTES,
@@ -120,7 +120,7 @@ class GroupWriter:
                 self._changed.notify_all()
         return {file.version_id: self._read_bytes[member] for member, file in complete.items()}
 
-    def _reassemble(self, fragments: Sequence[HashedFragment], read: bool) -> dict[int, SmallFile]:
+    def _reassemble(self, fragments: Sequence[HashedFragment], read: bool) -> dict[int, TinyFile]:
         """The files that these fragments complete, by index."""
         layout = self._files.layout
         complete = {}
@@ -136,7 +136,7 @@ class GroupWriter:
             data = self._files.buffers.put(hashed.fragment, hashed.data)
             if data is not None:
                 own = [self._own_digests[member, chunk] for chunk in layout.chunks_of(member)]
-                complete[member] = SmallFile(self._files.member_ids[member], b"".join(own), data)
+                complete[member] = TinyFile(self._files.member_ids[member], b"".join(own), data)
         return complete
 
     def close(self) -> None:

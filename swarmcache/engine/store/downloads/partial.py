@@ -114,7 +114,7 @@ class Partial:
         file: SharedFile,
         journal_fd: int | None,
         journal_end: int,
-        claims: dict[int, set[Digest]],
+        listed: dict[int, set[Digest]],
         sparse: SparseWriter | None = None,
     ) -> None:
         """Takes over ``file`` and any ``journal_fd``. ``sparse``: None without holes."""
@@ -131,8 +131,8 @@ class Partial:
         self._visit = owner.gate.visit  # entered before the lock, which a hung writer may keep
         self._journal_fd = journal_fd
         self._journal_end = journal_end
-        self._listed = claims
-        self._may_be_intact = len(claims) == layout.chunk_count
+        self._listed = listed
+        self._may_be_intact = len(listed) == layout.chunk_count
         self._digests: dict[int, Digest] = {}
         # Two threads take this lock for every piece, so it must stay cheap.
         self._lock = threading.RLock()
@@ -193,12 +193,12 @@ class Partial:
 
         Raises NoSpace, LocalError.
         """
-        self.write_run(chunk, data, digest)
+        self.write_span(chunk, data, digest)
 
-    def write_run(self, first: int, data: bytes | memoryview, digests: bytes) -> None:
+    def write_span(self, first: int, data: bytes | memoryview, digests: bytes) -> None:
         """``write_chunk`` for consecutive chunks, whose ``digests`` are concatenated."""
         span = dict(enumerate(split_digests(digests), first))
-        assert len(data) == self.layout.run_bytes(first, len(span)), "the span has another length"
+        assert len(data) == self.layout.span_bytes(first, len(span)), "the span has another length"
         if self._write(self.layout.offset_bytes(first), memoryview(data)):
             self.commit_chunks(span)
 

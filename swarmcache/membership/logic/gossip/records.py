@@ -98,7 +98,7 @@ class NodeStatus:
     """A node's frequently changing attributes.
 
     ``held_digest``: a truncated digest of its set of replicas, which shows only that the set has
-    changed. ``standing_in``: the node is the acting tracker.
+    changed. ``is_acting``: the node is the acting tracker.
     """
 
     free_bytes: int = 0
@@ -108,7 +108,7 @@ class NodeStatus:
     downloads: int = 0
     disk: DiskHealth = DiskHealth.OK
     held_digest: bytes = bytes(DIGEST_BYTES)
-    standing_in: bool = False
+    is_acting: bool = False
 
     @property
     def measured(self) -> bool:
@@ -142,7 +142,7 @@ _BODY = struct.Struct(f">HHHBB{DIGEST_BYTES}sB{TAG_BYTES}s")
 BODY_BYTES = _BODY.size
 # The last bytes of a body, flags and tag. They rarely change, and a change is urgent.
 LASTING_BYTES = 1 + TAG_BYTES
-_STANDING_IN = 4
+_IS_ACTING = 4
 # Subject, epoch, seq, age, body. Numbers of 6 and 3 bytes are two fields each.
 STATUS = struct.Struct(f">HIHIBHH{BODY_BYTES}s")
 STATUS_BYTES = STATUS.size
@@ -171,7 +171,7 @@ class StatusRecord(NamedTuple):
 
 def status_body(status: NodeStatus, tag: bytes) -> bytes:
     """The part of a status record after subject, epoch, seq and age."""
-    flags = status.disk.value | (_STANDING_IN if status.standing_in else 0)
+    flags = status.disk.value | (_IS_ACTING if status.is_acting else 0)
     return _BODY.pack(
         pack_size(status.free_bytes),
         pack_size(status.used_bytes),
@@ -196,7 +196,7 @@ def read_body(body: bytes) -> NodeStatus:
         downloads,
         disk,
         digest,
-        bool(flags & _STANDING_IN),
+        bool(flags & _IS_ACTING),
     )
 
 

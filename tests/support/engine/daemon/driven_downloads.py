@@ -25,7 +25,7 @@ class Download:
         self.bench = bench
 
     def span(self, first, count=1):
-        return DATA[self.layout.offset_bytes(first) :][: self.layout.run_bytes(first, count)]
+        return DATA[self.layout.offset_bytes(first) :][: self.layout.span_bytes(first, count)]
 
     async def fetch(self, first, count, data=None):
         digests = self.digests[first : first + count]

@@ -24,8 +24,8 @@ def snapshot_of(sizes, mtimes_ns=None):
     return Snapshot(encode_snapshot(entries[name] for name in sorted(entries)))
 
 
-def cut(snapshot, portion_bytes, pieces_max=20_000, cached=frozenset(), block_bytes=4 * KIB):
-    ration = Ration(Quota(0, portion_bytes, pieces_max), b"/nfs/data", block_bytes, cached)
+def cut(snapshot, portion_bytes, subtrees_max=20_000, cached=frozenset(), block_bytes=4 * KIB):
+    ration = Ration(Quota(0, portion_bytes, subtrees_max), b"/nfs/data", block_bytes, cached)
     try:
         revised = Revision({}, False, None, 0, False, ration).apply(snapshot.data, snapshot.digest)
     except OverQuota:
@@ -51,19 +51,19 @@ def random_files(rng, prefix="", depth=3):
 def test_portions_keep_their_quota_grow_with_it_and_keep_what_is_cached(seed):
     rng = random.Random(seed)
     whole = snapshot_of(random_files(rng))
-    pieces_max = rng.choice([5, 20_000])
+    subtrees_max = rng.choice([5, 20_000])
 
     smaller = Snapshot(encode_snapshot([]))
     for quota_bytes in sorted(rng.randrange(1, 2 * whole.size_bytes + 2) for _ in range(5)):
-        part = cut(whole, quota_bytes, pieces_max)
+        part = cut(whole, quota_bytes, subtrees_max)
         cached = names_in(smaller, Kind.FILE, Kind.DIRECTORY)
         with_links = {entry.name.rpartition(b"/")[0] for entry in part.originals}
 
         assert part.size_bytes <= quota_bytes
         assert names_in(smaller) <= names_in(part)
         assert len({name.count(b"/") for name in with_links if name}) == len(with_links - {b""})
-        assert names_in(cut(whole, 1, pieces_max, cached)) == names_in(smaller)
-        assert names_in(cut(whole, quota_bytes, pieces_max, cached)) <= names_in(part)
+        assert names_in(cut(whole, 1, subtrees_max, cached)) == names_in(smaller)
+        assert names_in(cut(whole, quota_bytes, subtrees_max, cached)) <= names_in(part)
         smaller = part
 
 
@@ -113,9 +113,9 @@ def test_an_environment_comes_before_data_and_its_packages_are_not_split():
 def test_a_flat_directory_gives_no_more_files_than_can_be_mounted(monkeypatch):
     whole = snapshot_of({f"{number}.jpg": KIB for number in range(100)})
 
-    assert cut(whole, GIB, pieces_max=10).files == 10
+    assert cut(whole, GIB, subtrees_max=10).files == 10
     monkeypatch.setattr(revision, "SPLIT_ENTRIES_MAX", 99)
-    assert cut(whole, GIB, pieces_max=10).files == 0
+    assert cut(whole, GIB, subtrees_max=10).files == 0
 
 
 def test_recent_work_shows_in_what_is_left_out():

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 import pytest
 from blake3 import blake3
 
-from swarmcache.chunks import SmallFile
+from swarmcache.chunks import TinyFile
 from swarmcache.directories.store.building import admission
 from swarmcache.disk import Cache
 from swarmcache.engine.layout.object_files import ObjectFiles
@@ -43,7 +43,7 @@ def begin_group(cache, names):
 
 
 def whole(name):
-    return SmallFile(clip(name).version_id, blake3(DATA).digest(), DATA)
+    return TinyFile(clip(name).version_id, blake3(DATA).digest(), DATA)
 
 
 def arrive(cache, batch, names):

@@ -68,7 +68,7 @@ def fetch(fetcher, peer, partial, first=0, count=CHUNKS, *, section_chunks=2, **
     before, pipeline = options.get("before", int), options.get("pipeline", 0)
     timeouts = (PATIENCE_S, PATIENCE_S)
     digests = DIGESTS[32 * first : 32 * (first + count)]
-    span = (FILE.version_id, first, LAYOUT.run_bytes(first, count), digests, NodeAddress("a:1", 2))
+    span = (FILE.version_id, first, LAYOUT.span_bytes(first, count), digests, NodeAddress("a:1", 2))
     writer = SpanWriter(partial, FetchChunk(*span, 0, *timeouts, 0, section_chunks * CHUNK_BYTES))
 
     def write(section, data):

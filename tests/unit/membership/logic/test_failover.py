@@ -16,7 +16,7 @@ import pytest
 
 from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.logic.tracker.handover import LEASE_S, PRESENT_S, Handover
-from swarmcache.engine.wire.control import StandsIn
+from swarmcache.engine.wire.control import ElectionState
 from swarmcache.membership.logic.failover import (
     BUSY_S,
     CONNECT_S,
@@ -551,9 +551,11 @@ def acting_second() -> tuple[Failover, str, str]:
     machine.handle(TrackerUnreachable(), 200.2)
     assert AskNode(first) in machine.handle(TimePassed(), 202.0)
     assert AskNode(third) in machine.handle(NodeUnreachable(first), 202.0)
-    assert BeginActing(205.0 + WATCH_S) in machine.handle(NodeReplied(third, StandsIn()), 202.0)
+    assert BeginActing(205.0 + WATCH_S) in machine.handle(
+        NodeReplied(third, ElectionState()), 202.0
+    )
     machine.handle(TrackerUnreachable(), 202.0)
-    machine.handle(NodeReplied(second, StandsIn(by=second)), 202.0)
+    machine.handle(NodeReplied(second, ElectionState(by=second)), 202.0)
     machine.handle(TimePassed(), 204.0)
     machine.handle(TrackerUnreachable(), 204.0)
     return machine, first, third
@@ -565,7 +567,7 @@ def test_an_acting_tracker_reports_itself_and_its_leases(back_s, has_granted):
 
     report = machine.handle(TrackerReached(), back_s)[-1].report
 
-    assert report.stand_ins == [machine.node]
+    assert report.acting_trackers == [machine.node]
     assert report.leases_until_s == (back_s if has_granted else 0.0) + LEASE_S
 
 
@@ -590,7 +592,7 @@ def test_all_nodes_follow_the_acting_tracker_back_at_once():
 def test_two_acting_trackers_agree_on_the_higher_ranked_one() -> None:
     machine, first, _ = acting_second()
 
-    done = machine.handle(NodeReplied(first, StandsIn(by=first)), 204.1)
+    done = machine.handle(NodeReplied(first, ElectionState(by=first)), 204.1)
 
     assert [type(effect) for effect in done] == [LeaveActingTracker, EndActing, UseActingTracker]
     machine.check()
@@ -599,9 +601,9 @@ def test_two_acting_trackers_agree_on_the_higher_ranked_one() -> None:
 def test_a_redirected_acting_tracker_waits_for_the_other_ones_reply() -> None:
     """Both are queried in parallel, and either may reply first."""
     machine, first, third = acting_second()
-    assert machine.handle(NodeReplied(third, StandsIn(by=first)), 204.1) == []
+    assert machine.handle(NodeReplied(third, ElectionState(by=first)), 204.1) == []
 
-    done = machine.handle(NodeReplied(first, StandsIn(by=first)), 204.1)
+    done = machine.handle(NodeReplied(first, ElectionState(by=first)), 204.1)
 
     assert [type(effect) for effect in done] == [LeaveActingTracker, EndActing, UseActingTracker]
     machine.check()
@@ -610,7 +612,7 @@ def test_a_redirected_acting_tracker_waits_for_the_other_ones_reply() -> None:
 def test_an_acting_tracker_steps_down_on_learning_of_the_tracker() -> None:
     machine, first, _ = acting_second()
 
-    done = machine.handle(NodeReplied(first, StandsIn(tracker=True)), 204.1)
+    done = machine.handle(NodeReplied(first, ElectionState(tracker=True)), 204.1)
 
     assert [type(effect) for effect in done] == [LeaveActingTracker, EndActing]
     machine.check()

@@ -59,7 +59,7 @@ def test_a_member_without_status_has_no_metrics_and_one_without_address_no_row()
 @pytest.mark.parametrize("standing_in", [False, True])
 def test_an_unmeasured_disk_has_unknown_usage(standing_in: bool) -> None:
     """Unknown free space must not be taken for a full disk."""
-    fresh = replace(MEMBER, status=NodeStatus(uploads=1, standing_in=standing_in))
+    fresh = replace(MEMBER, status=NodeStatus(uploads=1, is_acting=standing_in))
 
     (sent,) = member_fields([fresh], 50.0)
     assert (sent["disk"], sent["free_bytes"], sent["used_bytes"]) == (None, None, None)

@@ -265,7 +265,7 @@ class Download:
         request_s = span.request_s(node, now_s)
         self._end_request(chunk, node, now_s)
 
-        length_bytes = self.layout.run_bytes(chunk, span.count)
+        length_bytes = self.layout.span_bytes(chunk, span.count)
         if reused:  # from an older local copy, which says nothing about the peer
             self.recovered_bytes += length_bytes
             return
@@ -435,7 +435,7 @@ class Download:
         if self._rack.partners and not peer.near:
             self._announcements.bring(span.chunks & ~held)
 
-        length_bytes = self.layout.run_bytes(span.first, span.count)
+        length_bytes = self.layout.span_bytes(span.first, span.count)
         return FetchChunk(
             self._version_id,
             span.first,

@@ -128,7 +128,7 @@ class OpenMembers:
 
     def _bytes_of(self, member: int) -> int:
         count = member.bit_count()
-        return self._layout.run_bytes(member.bit_length() - count, count)
+        return self._layout.span_bytes(member.bit_length() - count, count)
 
 
 def open_members_of(version: FileVersion) -> OpenMembers | None:

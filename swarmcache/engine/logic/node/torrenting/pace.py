@@ -84,7 +84,7 @@ class Pace:
 
     def is_long(self, first: int, count: int) -> bool:
         """Whether the span of these chunks has several sections."""
-        return count > 1 and self._layout.run_bytes(first, count) > self.buffer_max_bytes
+        return count > 1 and self._layout.span_bytes(first, count) > self.buffer_max_bytes
 
     def measure(
         self,

@@ -201,7 +201,7 @@ class SpanPicker:
             if any(same) and not all(same):
                 count = same.index(not same[0])
 
-        while count > 1 and self._layout.run_bytes(first, count) > self._pace.span_max_bytes:
+        while count > 1 and self._layout.span_bytes(first, count) > self._pace.span_max_bytes:
             count -= 1  # the chunks of a group differ in size
         return count
 

@@ -10,7 +10,7 @@ from swarmcache.engine.wire.relay import bucket_path
 from swarmcache.errors import ReasonCode
 
 OBJECT = bucket_path("store", b"data", b"a")
-EARLY = Get(OBJECT, hold=1, stream=True)
+EARLY = Get(OBJECT, hold=1, streamed=True)
 ANN, BOB = 71001, 71002
 
 
@@ -71,10 +71,10 @@ def test_a_connection_that_has_closed_gets_no_entry():
 @pytest.mark.parametrize(
     "get",
     [
-        Get(b"/data/file", hold=1, stream=True),
-        Get(OBJECT, hold=1, stream=True, progress=True),
+        Get(b"/data/file", hold=1, streamed=True),
+        Get(OBJECT, hold=1, streamed=True, progress=True),
         Get(OBJECT, hold=1),
-        Get(OBJECT, stream=True),
+        Get(OBJECT, streamed=True),
     ],
 )
 def test_other_requests_never_give_way(get):

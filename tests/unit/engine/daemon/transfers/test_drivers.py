@@ -192,7 +192,7 @@ async def test_a_failed_read_counts_its_chunks_and_blames_its_descriptor(bench, 
     assert isinstance(await download.read(1, 3), events.RangeReadFailed)
 
     assert list(bench.digests_read()) == [0, 1, 2]
-    kept_bytes = download.layout.run_bytes(0, 3)
+    kept_bytes = download.layout.span_bytes(0, 3)
     assert bench.context.traffic.read_bytes == kept_bytes
     assert download.driver[download.version.version_id].failures == {ME.uid: 1}
 

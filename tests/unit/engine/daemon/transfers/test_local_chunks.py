@@ -77,7 +77,7 @@ def test_a_span_with_a_flipped_bit_is_not_reused(open_cache, offset):
     corrupt[offset] ^= 1
     older = cache.begin(OLD, CHUNK_BYTES)
     write(older, DATA, 0)
-    older.write_run(1, bytes(corrupt[CHUNK_BYTES:-CHUNK_BYTES]), middle_digests(DATA))
+    older.write_span(1, bytes(corrupt[CHUNK_BYTES:-CHUNK_BYTES]), middle_digests(DATA))
     write(older, DATA, 3)
     older.publish([ME])
     predecessors = Predecessors(cache, NEW)

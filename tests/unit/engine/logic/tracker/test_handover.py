@@ -43,12 +43,12 @@ class Life:
         self.handover.at(self.now_s)
         self.handover.check()
 
-    def register(self, node: str, *, stood_in: bool = False) -> None:
-        self.handover.registered(node, stood_in, self.now_s)
+    def register(self, node: str, *, from_acting: bool = False) -> None:
+        self.handover.registered(node, from_acting, self.now_s)
 
-    def report(self, node: str, stand_ins: str = "", leases_s: float = 0.0) -> None:
-        self.register(node, stood_in=bool(stand_ins))
-        self.handover.reported(node, stand_ins, self.now_s + leases_s, self.now_s)
+    def report(self, node: str, acting_trackers: str = "", leases_s: float = 0.0) -> None:
+        self.register(node, from_acting=bool(acting_trackers))
+        self.handover.reported(node, acting_trackers, self.now_s + leases_s, self.now_s)
 
     def lose(self, node: str, left: int) -> None:
         self.handover.lost(node, self.now_s, left)
@@ -138,13 +138,13 @@ def test_node_lost_long_ago_starts_no_grace_period() -> None:
 
 def test_report_of_an_acting_tracker_starts_one_grace_period() -> None:
     life = Life()
-    life.register("a", stood_in=True)
+    life.register("a", from_acting=True)
     life.go_on(2.0)
-    life.register("b", stood_in=True)
+    life.register("b", from_acting=True)
 
     assert life.held_s() == HANDOVER_S - 2.0
     life.handover.granted()
-    life.register("c", stood_in=True)
+    life.register("c", from_acting=True)
     assert not life.handover.holding
 
 

@@ -56,7 +56,7 @@ from swarmcache.engine.wire.control import (
     Replicas,
     ReportCorrupt,
     Revoked,
-    ScanTurn,
+    ScanRight,
     Status,
     StatusRequest,
     Suspected,
@@ -366,7 +366,7 @@ def test_a_heartbeat_renews_every_lease_of_the_node() -> None:
     ("messages", "grant"),
     [
         ([WantWrite(letter * 16, SERVER, "ada") for letter in (b"a", b"b")], WriteLease),
-        ([WantScan(1, FILE, 0)] * 2, ScanTurn),
+        ([WantScan(1, FILE, 0)] * 2, ScanRight),
     ],
 )
 def test_a_heartbeat_keeps_a_write_or_a_scan_from_passing_on(messages, grant) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, TinyFile
 from swarmcache.disk import Cache
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_dir import CacheDir
@@ -299,7 +299,7 @@ def test_ordinary_downloads_work_beside_a_batch(root: Path) -> None:
     batch = cache.downloads.begin_batch([FILES[0][0]], CHUNK_SIZE_MIN_BYTES)
     assert batch is not None
     fill(cache.downloads.begin(FILES[1][0], CHUNK_BYTES), FILES[1][1]).publish([ME])
-    stranger = SmallFile(FILES[1][0].version_id, b"d" * 32, b"not asked for")
+    stranger = TinyFile(FILES[1][0].version_id, b"d" * 32, b"not asked for")
 
     assert batch.install([stranger, small_file(*FILES[0])], [ME]) == ids(FILES[:1])
 

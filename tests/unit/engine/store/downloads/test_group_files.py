@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from types import SimpleNamespace
 
-from swarmcache.chunks import SmallFile, chunk_digests
+from swarmcache.chunks import TinyFile, chunk_digests
 from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, GroupLayout
 from swarmcache.engine.store.downloads.group_files import GroupFiles, GroupWriter, HashedFragment
 from tests.support.disk_helpers import ME
@@ -16,7 +16,7 @@ FILE_BYTES = 2 * MEMBER_CHUNK_BYTES
 CONTENTS = [memoryview(Random(seed).randbytes(FILE_BYTES)) for seed in IDS]
 LAYOUT = GroupLayout.of([FILE_BYTES] * 3, [MEMBER_CHUNK_BYTES] * 6)
 FILES = [
-    SmallFile(version_id, chunk_digests(MEMBER_CHUNK_BYTES, data), data)
+    TinyFile(version_id, chunk_digests(MEMBER_CHUNK_BYTES, data), data)
     for version_id, data in zip(IDS, CONTENTS, strict=True)
 ]
 

@@ -236,7 +236,7 @@ def test_at_the_limit_outdated_and_streamed_copies_go_at_once(node: Node) -> Non
     node.open(20, limit=1, idle_s=300.0)
     node.get(ANN, 0)
     newer, data = a_file(SIZE_BYTES, file(0)[0].path, seed=99)
-    node.cache.stream(newer.version_id)
+    node.cache.note_streamed(newer.version_id)
 
     fill(node.cache.begin(newer, CHUNK_BYTES, "ann"), data).publish([ANN])
     node.get(ANN, 1)
