@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from swarmcache.writeback.copy import CopyProgress
 
 
-class Client(client.Client):
-    """A client of this node's daemon: ``daemon_client.Client`` plus the rarer operations."""
+class Client(client.BaseClient):
+    """A client of this node's daemon: ``BaseClient`` plus the rarer operations."""
 
     def cp(
         self,

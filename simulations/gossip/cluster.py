@@ -46,7 +46,11 @@ from swarmcache.membership.logic.gossip.records import (
     status_body,
 )
 from swarmcache.membership.logic.gossip.sender import OVERHEAD_BYTES
-from swarmcache.membership.logic.gossip.state import STATUS_BYTES_PER_S, STATUS_COST_BYTES, Gossip
+from swarmcache.membership.logic.gossip.state import (
+    STATUS_BYTES_PER_S,
+    STATUS_COST_BYTES,
+    GossipState,
+)
 from swarmcache.membership.logic.gossip.view import View
 
 EVENTS_MAX = 10**10
@@ -60,7 +64,7 @@ FIRST_EPOCH = 1_700_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """``loss``: the packet loss rate. ``period_s``: see ``Gossip``. ``tries``: the number of nodes
+    """``loss``: the packet loss rate. ``period_s``: see ``GossipState``. ``tries``: the number of nodes
     affected, in scenarios that affect only some."""
 
     nodes: int
@@ -115,7 +119,7 @@ class GossipNode:
         self.status = some_status(Random(f"{settings.seed} {self.name} status"))
         self.machine = self.new_machine(0.0)
 
-    def new_machine(self, now_s: float) -> Gossip:
+    def new_machine(self, now_s: float) -> GossipState:
         """The state machine of a new incarnation."""
         profile = NodeProfile(
             NodeAddress(self.name, 7382, self.name.partition(":")[0]),
@@ -125,7 +129,7 @@ class GossipNode:
         )
         rng = Random(f"{self.settings.seed} {self.name} {self.generation}")
         self.epoch = FIRST_EPOCH + round((now_s + self.wall_error_s) * 1000)
-        return Gossip(profile, self.epoch, rng, period_s=self.settings.period_s)
+        return GossipState(profile, self.epoch, rng, period_s=self.settings.period_s)
 
 
 class GossipCluster:

@@ -164,7 +164,7 @@ class _Request:
         )
         self._post = runner.post
         session.on_advance = partial(self._post, ev.ClientAdvanced())
-        session.on_silent = partial(self._post, ev.Failed(client_left()))
+        session.on_silent = partial(self._post, ev.OperationFailed(client_left()))
         session.before_file = self._disturb
         self._post(ev.Started())
 
@@ -206,7 +206,7 @@ class _Request:
                 self._commit()
             case ev.Release():
                 self._release()
-            case ev.Answer():
+            case ev.Conclude():
                 self._answer(effect.error)
 
     def _disturb(self) -> None:
@@ -214,7 +214,7 @@ class _Request:
         if job.dies:
             job.dies = False
             self._session.kill()
-            self._post(ev.Failed(client_left()))
+            self._post(ev.OperationFailed(client_left()))
         elif job.stall_s:
             self._session.suspend(job.stall_s)
             job.stall_s = 0.0

@@ -244,7 +244,7 @@ class Build:
                 # As in the daemon, the first failure cancels the other downloads. A second one
                 # would reach the request while it is releasing, and withdraw it.
                 self._stop()
-                self._post(ev.Failed(pack_error(answer)))
+                self._post(ev.OperationFailed(pack_error(answer)))
             else:
                 on_answer(answer)
 

@@ -20,7 +20,7 @@ from swarmcache.membership.logic.sharing import (
     ASK_S,
     VACANT,
     BidForTerm,
-    Leaving,
+    Exiting,
     PlaceFailed,
     ReadTerm,
     Sharing,
@@ -114,7 +114,7 @@ class SharingDriver(FailoverDriver):
     def leave(self, node: Node) -> None:
         """The job of this node ends. The caller ends the daemon."""
         host = self.acting.get(node)
-        self.post(node, Leaving(host is not None and host.machine.is_idle(but_for=node.name)))
+        self.post(node, Exiting(host is not None and host.machine.is_idle(but_for=node.name)))
 
     def _carry_out(self, node: Node, effect: SharingEffect) -> None:  # type: ignore[override]
         match effect:

@@ -19,7 +19,7 @@ from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.holds import Holder
 from swarmcache.engine.client.listing import Listing
 from swarmcache.engine.client.local_socket import Connections
-from swarmcache.engine.wire.local import LOCATIONS_FILES_MAX, CachedFile, Ls, Rm
+from swarmcache.engine.wire.local import LOCATIONS_FILES_MAX, FileListed, Ls, Rm
 from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
 from swarmcache.locating.client import files_of, local_path, members_by_path, room_for
 from swarmcache.system.copies import user_directory_of
@@ -138,7 +138,7 @@ class Rollback:
         """The files at or below these paths that a process uses, or whose directory it does."""
         sources = [path.removeprefix(user_directory_of(path)) for path in copies]
         lines = ask(self._connections, Ls(sources)) if sources else ()
-        files = (line for line in lines if isinstance(line, CachedFile))
+        files = (line for line in lines if isinstance(line, FileListed))
         return {path for file in files if file.in_use for path in file.copies}
 
     def _remove(self, copies: set[bytes]) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from swarmcache.engine.client.batches import looking_ahead
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.head_advice import referring_to_nodes
 from swarmcache.engine.commands.options import (
     BundleOption,
@@ -74,7 +74,7 @@ def locate_command(
     unreachable. The known replicas are still printed.
     """
 
-    client = Client(socket, config_file)
+    client = BaseClient(socket, config_file)
     with referring_to_nodes(config_file):
         code = show_locations(
             client, list(map(os.fsencode, files)), limit=limit, bundle=bundle, as_json=as_json
@@ -100,7 +100,7 @@ def hosts(
     unreachable. The known nodes are still printed.
     """
 
-    client = Client(socket, config_file)
+    client = BaseClient(socket, config_file)
     with referring_to_nodes(config_file):
         code = show_hosts(
             client, list(map(os.fsencode, files)), limit=limit, bundle=bundle, as_json=as_json
@@ -126,7 +126,7 @@ def path_command(
 
     raise typer.Exit(
         show_paths(
-            Client(socket, config_file),
+            BaseClient(socket, config_file),
             list(map(os.fsencode, files)),
             bundle=bundle,
             end=b"\0" if nul else b"\n",
@@ -136,7 +136,12 @@ def path_command(
 
 
 def show_locations(
-    client: Client, paths: Sequence[bytes], *, limit: int | None, bundle: bool | None, as_json: bool
+    client: BaseClient,
+    paths: Sequence[bytes],
+    *,
+    limit: int | None,
+    bundle: bool | None,
+    as_json: bool,
 ) -> int:
     """Print all replicas and return the exit code."""
     errors = _Errors()
@@ -152,7 +157,12 @@ def show_locations(
 
 
 def show_hosts(
-    client: Client, paths: Sequence[bytes], *, limit: int | None, bundle: bool | None, as_json: bool
+    client: BaseClient,
+    paths: Sequence[bytes],
+    *,
+    limit: int | None,
+    bundle: bool | None,
+    as_json: bool,
 ) -> int:
     """Print the nodes, ranked by their cached bytes, and return the exit code."""
     errors = _Errors()
@@ -168,7 +178,7 @@ def show_hosts(
 
 
 def show_paths(
-    client: Client,
+    client: BaseClient,
     paths: Iterable[bytes],
     *,
     bundle: bool | None,

@@ -1,4 +1,4 @@
-"""The I/O driver of the ``Gossip`` state machine: UDP socket, clock, DNS and peers file.
+"""The I/O driver of the ``GossipState`` state machine: UDP socket, clock, DNS and peers file.
 
 The socket has the same number as the control port. Datagrams are authenticated on arrival, and one
 task passes the valid ones to the state machine. The others are dropped without a reply.
@@ -42,9 +42,9 @@ from swarmcache.membership.logic.gossip.events import (
     TimePassed,
     TryConnect,
 )
-from swarmcache.membership.logic.gossip.members import Member, Members
+from swarmcache.membership.logic.gossip.members import MemberRecord, Members
 from swarmcache.membership.logic.gossip.records import EPOCH_MAX, NodeProfile, NodeStatus
-from swarmcache.membership.logic.gossip.state import Gossip
+from swarmcache.membership.logic.gossip.state import GossipState
 from swarmcache.membership.udp import Address, Datagrams
 from swarmcache.system.clock import boot_id, now_s
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
@@ -112,7 +112,7 @@ class GossipServer:
             await self._with_file(self._file.begin, self._time.us(now_s()) // 1000)
         except OSError as error:
             log.warning("cannot store the epoch in the peers file: %s", error)
-        self._gossip = Gossip(
+        self._gossip = GossipState(
             self._profile,
             self._file.epoch,
             random.Random(os.urandom(16)),
@@ -155,7 +155,7 @@ class GossipServer:
     def members(self) -> Members:
         return self._gossip.members
 
-    def known(self) -> list[Member]:
+    def known(self) -> list[MemberRecord]:
         """All known nodes, this one included; see ``Members.all``."""
         return self._gossip.members.all(self._gossip.hangs_since_s(now_s()))
 

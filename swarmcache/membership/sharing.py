@@ -25,7 +25,7 @@ from swarmcache.membership.logic import sharing
 from swarmcache.membership.logic.failover import AskNode
 from swarmcache.membership.logic.sharing import (
     BidForTerm,
-    Leaving,
+    Exiting,
     PlaceFailed,
     ReadTerm,
     Sharing,
@@ -83,7 +83,7 @@ class SharedTrackerClient(TrackerClient):
         """Stop being the tracker, without waiting for any other node."""
         earlier = self._last_visit
         idle = self._server is not None and self._server.is_idle(but_for=self._sharing.node)
-        self._shell.handle(Leaving(idle))
+        self._shell.handle(Exiting(idle))
         if self._last_visit is not None and self._last_visit is not earlier:
             await asyncio.wait([self._last_visit], timeout=LEAVE_MAX_S)
 

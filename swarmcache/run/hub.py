@@ -16,7 +16,7 @@ from swarmcache.engine.terminal.tally import Figures
 from swarmcache.inputs.hub.jobs import Pinned, job_variables, make_hub_cache, pin
 from swarmcache.inputs.hub.variables import OFFLINE_VARIABLES, Variables
 from swarmcache.run.inputs import HUB_CACHE, placeholders
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.system.console import report
 
 _OFFLINE = (
@@ -38,13 +38,13 @@ def pinned(each: Input, environ: Mapping[str, str]) -> Input:
 
     try:
         # A mount shows the Hub cache as it is, so the job lacks only what it would lack anyway.
-        found = pin(each.path, environ, show, accepts_part=each.kind is Kind.MOUNT)
+        found = pin(each.path, environ, show, accepts_part=each.kind is InputKind.MOUNT)
     finally:
         meter.clear()
     if found.warning:
         report(found.warning)
     # Nothing loads an archive by name.
-    encoded = msgspec.msgpack.encode(found) if each.kind is Kind.DATA else b""
+    encoded = msgspec.msgpack.encode(found) if each.kind is InputKind.DATA else b""
     return msgspec.structs.replace(each, path=found.original, pinned=encoded)
 
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 
 from swarmcache.engine.client.names import has_bucket_scheme, is_hub_name, is_too_long
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.system.console import BadOption
 from swarmcache.system.linux import PATH_MAX
 
@@ -30,9 +30,12 @@ def parse_inputs(
     mount: Sequence[str] = (),
 ) -> list[Input]:
     """Turn the values of the options that name paths into inputs. Raises BadOption."""
-    inputs = [_input(Kind.DATA, text, "--prefetch") for text in prefetch]
-    inputs += [_input(Kind.MOUNT, text, "--mount") for text in mount]
-    for option, kind, texts in (("--data", Kind.DATA, data), ("--extract", Kind.ARCHIVE, extract)):
+    inputs = [_input(InputKind.DATA, text, "--prefetch") for text in prefetch]
+    inputs += [_input(InputKind.MOUNT, text, "--mount") for text in mount]
+    for option, kind, texts in (
+        ("--data", InputKind.DATA, data),
+        ("--extract", InputKind.ARCHIVE, extract),
+    ):
         for text in texts:
             name, equals, path = text.partition("=")
             if not equals or "/" in name:
@@ -50,10 +53,10 @@ def parse_inputs(
         raise BadOption("--env", "only one environment can be active")
     if any(is_hub_name(os.fsencode(text)) for text in env):
         raise BadOption("--env", "expected a directory or an archive, not an hf:// name")
-    return inputs + [_input(Kind.ENVIRONMENT, text, "--env", ENVIRONMENT) for text in env]
+    return inputs + [_input(InputKind.ENVIRONMENT, text, "--env", ENVIRONMENT) for text in env]
 
 
-def _input(kind: Kind, text: str, option: str, name: str = "") -> Input:
+def _input(kind: InputKind, text: str, option: str, name: str = "") -> Input:
     typed = os.fsencode(text)
     if option not in ("--prefetch", "--env"):  # only bash expands a tilde after "="
         text = os.path.expanduser(text)

@@ -10,7 +10,7 @@ from itertools import chain, islice
 
 from swarmcache.engine.client.names import may_be_bundle
 from swarmcache.engine.client.threads import side_by_side
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 
 _CHECKED_AT_ONCE = 256  # after which the first writable entry ends the search
 _LOOKED_AT_MAX = 64  # by each job, so it must stay cheap for the file server
@@ -36,7 +36,7 @@ def can_write(path: bytes) -> bool:
 
 def may_write_to(given: Input) -> bool:
     """False if a quick look shows that a job cannot copy results back to an input's original."""
-    if not (given.kind in (Kind.DATA, Kind.MOUNT) and given.is_linked and given.original):
+    if not (given.kind in (InputKind.DATA, InputKind.MOUNT) and given.is_linked and given.original):
         return False
     if not given.path.startswith(b"/"):  # a name on the Hugging Face Hub
         return False

@@ -79,10 +79,10 @@ def inability_to_encrypt() -> str:
 
 def refusal_to_encrypt() -> str:
     """Why a job that requires encryption must not use this node's daemon; empty if it may."""
-    from swarmcache.engine.client.daemon_client import Client
+    from swarmcache.engine.client.daemon_client import BaseClient
 
     try:
-        with Client() as client:
+        with BaseClient() as client:
             return refusal(client.status())
     except SwarmcacheError as error:
         return f"cannot ask this node's daemon whether it encrypts: {error}"

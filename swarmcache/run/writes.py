@@ -21,7 +21,7 @@ from swarmcache.values.paths import with_ancestors
 FILE_CLOCK_LAG_S = 0.01  # the clock of file times lags by up to this much
 
 
-class Writes:
+class WrittenOriginals:
     """The originals that the job may have written to.
 
     ``since_ns``: a time of the wall clock from before the job began.

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.local_socket import standing_sockets
 from swarmcache.errors import ConfigError, DaemonUnavailable, ReasonCode
 from swarmcache.system.console import report
@@ -35,9 +35,9 @@ def kept_cache_instead(
 
 
 @contextmanager
-def client_of_cache(socket: Path | None, config_file: Path | None) -> Iterator[Client]:
+def client_of_cache(socket: Path | None, config_file: Path | None) -> Iterator[BaseClient]:
     """A client of this node's daemon, or else of the kept cache. Raises SwarmcacheError."""
-    client, kept = Client(socket, config_file), None
+    client, kept = BaseClient(socket, config_file), None
     try:
         client.connections.give_back(client.connections.connect())
     except DaemonUnavailable as error:
@@ -53,9 +53,9 @@ def client_of_cache(socket: Path | None, config_file: Path | None) -> Iterator[C
 
 
 @contextmanager
-def client_of_kept_cache(cache: Path) -> Iterator[Client]:
+def client_of_kept_cache(cache: Path) -> Iterator[BaseClient]:
     """A client of a daemon that serves a kept cache during the block. Raises SwarmcacheError."""
     from swarmcache.run.server.inspection import serving_kept_cache
 
-    with serving_kept_cache(cache) as socket, Client(socket) as client:
+    with serving_kept_cache(cache) as socket, BaseClient(socket) as client:
         yield client

@@ -13,7 +13,7 @@ import os
 from blake3 import blake3
 
 from swarmcache.engine.client.files.source import Source
-from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.slot import HeldSlot
 from swarmcache.errors import CopyFailed
 from swarmcache.writeback.dirty_pages import Writeback
 from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run, copy_errors
@@ -35,7 +35,7 @@ class Content:
         self._ends: dict[int, bytes] = {}  # the first and last block, by offset
 
     def copy(
-        self, slot: Slot, source: Source, found: os.stat_result, fd: int, writeback: Writeback
+        self, slot: HeldSlot, source: Source, found: os.stat_result, fd: int, writeback: Writeback
     ) -> bool:
         """Copy and hash the source block by block, preserving holes. Raises CopyFailed.
 
@@ -73,7 +73,7 @@ class Content:
         self._ends[offset - last_bytes] = bytes(buffer[:last_bytes])
         return offset == source.size_bytes and not self._is_changed(slot, source, found)
 
-    def _is_changed(self, slot: Slot, source: Source, found: os.stat_result) -> bool:
+    def _is_changed(self, slot: HeldSlot, source: Source, found: os.stat_result) -> bool:
         """Whether the source may have changed, other than by growing as a log. Raises CopyFailed.
 
         An unlink, rename or new link changes only the ctime, but so does a write followed by a
@@ -103,7 +103,7 @@ class Content:
             return False
         return is_written
 
-    def verify(self, slot: Slot, source: Source, fd: int, size_bytes: int) -> None:
+    def verify(self, slot: HeldSlot, source: Source, fd: int, size_bytes: int) -> None:
         """Check the size of the synced copy, and read its ends back. Raises CopyFailed."""
         if size_bytes != source.size_bytes:
             raise CopyFailed(f"the copy has {size_bytes} bytes instead of {source.size_bytes}")
@@ -116,7 +116,7 @@ class Content:
                         "the data read back from the file server differs from the source"
                     )
 
-    def equals(self, slot: Slot, source: Source, fd: int) -> bool:
+    def equals(self, slot: HeldSlot, source: Source, fd: int) -> bool:
         """Whether a file has the source's content, which is then hashed. Raises CopyFailed."""
         piece_bytes = min(PIECE_BYTES, source.size_bytes + _PAGE_BYTES)  # a large buffer is slow
         offset = 0

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 
 from swarmcache.engine.client.bundles import NoBundle, read_if_bundle
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.source import is_directory
 from swarmcache.engine.client.threads import TimedOut, stream
 from swarmcache.errors import SourceUnreadable, UsageError
@@ -38,7 +38,7 @@ _Report = Callable[[list[CopyProgress]], None]
 
 
 def copy_files(
-    client: Client,
+    client: BaseClient,
     sources: Iterable[bytes],
     destination: bytes,
     *,
@@ -74,7 +74,7 @@ def copy_files(
 
 
 def copy_pairs(
-    client: Client,
+    client: BaseClient,
     pairs: Sequence[tuple[bytes, bytes]],
     destination: bytes,
     *,

@@ -28,7 +28,7 @@ from dataclasses import replace
 from swarmcache.chunks import TICK_NS_MAX, TIME_STEP_NS_MAX, FileVersion
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.client.files.source import Source, open_source, real_path_of
-from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.slot import HeldSlot
 from swarmcache.engine.client.threads import Cancelled, check_cancelled
 from swarmcache.errors import CopyFailed, SourceUnreadable
 from swarmcache.system import open_files
@@ -241,7 +241,7 @@ class FileCopy:
             if replaced_copy(real_place(target, follow=False), os.lstat(target), self._run.modes):
                 raise CopyFailed(WRITE_PROTECTED)
 
-    def _begin(self, stack: ExitStack, source: Source, place: Place) -> Slot:
+    def _begin(self, stack: ExitStack, source: Source, place: Place) -> HeldSlot:
         """Wait for the slot, and look at source and destination again. Raises CopyFailed."""
         stack.enter_context(self._using_slot)
         slot = self._using_slot.enter_context(self._run.slot(place.directory))
@@ -270,7 +270,7 @@ class FileCopy:
         return slot
 
     def _keep_identical(
-        self, stack: ExitStack, slot: Slot, source: Source, place: Target
+        self, stack: ExitStack, slot: HeldSlot, source: Source, place: Target
     ) -> int | None:
         """Keep an identical destination, and return its descriptor. Raises CopyFailed."""
         is_protected = self._is_protected(source, place)
@@ -296,7 +296,9 @@ class FileCopy:
 
     # --- writing --------------------------------------------------------------------------------
 
-    def _write_and_rename(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int:
+    def _write_and_rename(
+        self, stack: ExitStack, slot: HeldSlot, source: Source, place: Target
+    ) -> int:
         """Write a temporary file, rename it over the destination, and return its descriptor."""
         new_files = self._run.new_files(place.directory)
         with copy_errors(_CREATING):
@@ -347,7 +349,7 @@ class FileCopy:
             raise self._run.timeout_error()
 
     def _write_staged(
-        self, stack: ExitStack, slot: Slot, source: Source, place: Place, staged: bytes
+        self, stack: ExitStack, slot: HeldSlot, source: Source, place: Place, staged: bytes
     ) -> None:
         new_files = self._run.new_files(os.path.dirname(staged))
         with copy_errors(_CREATING):
@@ -363,7 +365,7 @@ class FileCopy:
             raise
         self.outcome.unsupervised = slot.reason
 
-    def _write(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
+    def _write(self, slot: HeldSlot, source: Source, place: Place, fd: int) -> None:
         if not self._content.copy(slot, source, self._found, fd, self._writeback(source, place)):
             present = os.fstat(source.fd)
             self.source_grew = has_grown(self._found, present)
@@ -382,7 +384,7 @@ class FileCopy:
         has_become_large = source.size_bytes > TINY_FILE_MAX_BYTES
         return writeback_for(device, commits=has_become_large)
 
-    def _settle(self, slot: Slot, place: Place, fd: int) -> None:
+    def _settle(self, slot: HeldSlot, place: Place, fd: int) -> None:
         """Give the copy an mtime that differs from those of the files that it replaces."""
         while True:
             mtime_ns = self._status.st_mtime_ns
@@ -396,7 +398,7 @@ class FileCopy:
                 return  # the file system does not let us set times
             self._wait_for_tick(slot)
 
-    def _wait_for_tick(self, slot: Slot) -> None:
+    def _wait_for_tick(self, slot: HeldSlot) -> None:
         """If the copy will be cached, wait until a later write would get another mtime.
 
         This sleeps up to 2 s, but only for a freshly written source on a file system with
@@ -448,7 +450,7 @@ class FileCopy:
         except OSError as error:
             self.outcome.notes.append(f"cannot remove {name}: {error.strerror}")
 
-    def _finish(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
+    def _finish(self, slot: HeldSlot, source: Source, place: Place, fd: int) -> None:
         """Set the permissions and mtime, fsync the copy, and verify it."""
         place.recheck(self._found)
         self._refuse_protected(source, place)
@@ -489,7 +491,7 @@ class FileCopy:
             in_use = self._run.new_files(place.directory).random_names
             self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd), in_use)
 
-    def _same(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int | None:
+    def _same(self, stack: ExitStack, slot: HeldSlot, source: Source, place: Target) -> int | None:
         """Return a descriptor of the destination if it already has the source's content."""
         with copy_errors("open the destination"):
             try:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.source import HUB_NAME_REFUSED, is_unsupported_url
 from swarmcache.engine.client.names import is_hub_name
 from swarmcache.engine.terminal.meter import Meter
@@ -50,7 +50,7 @@ def prepare_cp(
         raise BadOption("DST", HUB_NAME_REFUSED)
     copies = partial(
         copy_files,
-        Client(socket, config_file),
+        BaseClient(socket, config_file),
         sources,
         destination,
         bundle=bundle,

@@ -22,7 +22,7 @@ from typing import Generic, TypeVar
 
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.client.threads import (
-    Call,
+    CallState,
     Cancelled,
     Wakeup,
     await_exiting_threads,
@@ -168,7 +168,7 @@ class OrderedWrites(Generic[Item, Result]):
     def _overlapped(self) -> Generator[Result, None, None]:
         """Yield the results of items that run side by side, until one gives way."""
         self._order.overlaps = True
-        call = Call.for_branches(supervises=False)
+        call = CallState.for_branches(supervises=False)
         if not start_thread(call.run_here, self._run_all):
             return
 

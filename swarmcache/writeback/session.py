@@ -11,9 +11,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.local_socket import reason_of
-from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.slot import HeldSlot
 from swarmcache.engine.client.threads import POLL_S, check_cancelled
 from swarmcache.errors import CopyFailed
 from swarmcache.system.clock import now_s
@@ -79,7 +79,7 @@ class Run:
     """
 
     def __init__(
-        self, client: Client, timeout_s: float | None, *, register: bool, update: bool = False
+        self, client: BaseClient, timeout_s: float | None, *, register: bool, update: bool = False
     ) -> None:
         self.client = client
         self.register = register
@@ -104,7 +104,7 @@ class Run:
         self._slot_lock = threading.RLock()
         self._slot_unused = threading.Condition(self._slot_lock)
         self._slots = ExitStack()
-        self._slot: Slot | None = None
+        self._slot: HeldSlot | None = None
         self._slot_users = 0
         self._device = 0
 
@@ -134,7 +134,7 @@ class Run:
         return self._new_files[directory]
 
     @contextmanager
-    def slot(self, directory: bytes) -> Iterator[Slot]:
+    def slot(self, directory: bytes) -> Iterator[HeldSlot]:
         """Use a slot of the directory's file server during the block. Raises CopyFailed.
 
         Consecutive small files use the same slot for a limited time, so that a thousand of them do
@@ -160,7 +160,7 @@ class Run:
                 if not self._slot_users:
                     self._slot_unused.notify_all()
 
-    def wait_for(self, slot: Slot, progress: CopyProgress) -> None:
+    def wait_for(self, slot: HeldSlot, progress: CopyProgress) -> None:
         """Block until the slot allows the next operation. Raises CopyFailed at the deadline."""
         check_cancelled()
         if now_s() >= self.end_s or not slot.is_valid():
@@ -169,7 +169,7 @@ class Run:
         if slot.silent:
             self.fault = slot.reason
 
-    def _queue_for(self, slot: Slot, progress: CopyProgress) -> None:
+    def _queue_for(self, slot: HeldSlot, progress: CopyProgress) -> None:
         def show() -> None:
             progress.waiting_for = slot.file_server or "the file server"
             self.show(progress)
@@ -184,7 +184,7 @@ class Run:
             raise self.timeout_error(others)
         progress.waiting_for = ""
 
-    def _ask_for_slot(self, directory: bytes) -> Slot:
+    def _ask_for_slot(self, directory: bytes) -> HeldSlot:
         if self._slot is not None and self._slot.silent:
             self.fault = self._slot.reason
         self._close_slot()
@@ -193,7 +193,7 @@ class Run:
             directory_fd = os.open(directory, LIST | O_PATH)  # needs no round trip
         self._slots.callback(os.close, directory_fd)
 
-        self._slot = Slot(self.client.connections, directory_fd, self.fault)
+        self._slot = HeldSlot(self.client.connections, directory_fd, self.fault)
         self._slots.callback(self._slot.close)
         self._slot.begin()
         return self._slot

@@ -22,7 +22,7 @@ from swarmcache.engine.logic.tracker.events import (
 )
 from swarmcache.engine.logic.tracker.nodes import LOST_S
 from swarmcache.engine.wire.control import (
-    Evictions,
+    EvictionReport,
     Heartbeat,
     Join,
     NodeAddress,
@@ -249,7 +249,7 @@ async def test_the_page_fits_320_pixels_after_the_tracker_has_gone(browser):
 
 async def test_the_page_shows_evictions_and_their_ages(browser):
     state = busy_tracker(1, 0)
-    increase = NodeIncrease(evictions=Evictions(8 << 30, 3 << 30, (0, 0, 5)))
+    increase = NodeIncrease(evictions=EvictionReport(8 << 30, 3 << 30, (0, 0, 5)))
 
     async with serving(state) as url:
         state.handle(MessageReceived(0, Heartbeat(now_s(), increase=increase)), now_s())

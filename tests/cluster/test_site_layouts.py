@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.engine.logic.networks import Interface, ranked
-from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
+from swarmcache.run.logic.protocol import Input, InputKind, Options, Plan
 from swarmcache.run.workspace.directories import cache_bases
 from swarmcache.values.locations import job_of
 from testbed.box import require
@@ -139,7 +139,9 @@ def choose(work, mounts, environ):
     env = {"PATH": "/usr/sbin:/usr/bin", "WORK": str(work), "FUSE": str(fuse)}
     subprocess.run(["sh", "-ec", TOOLS + mounts], env=env, pass_fds=[fuse], cwd=work, check=True)
     os.chroot(Path(work, "root"))
-    inputs = [Input(kind=Kind.ENVIRONMENT, name="", path=b"/venv")] if "VENV" in environ else []
+    inputs = (
+        [Input(kind=InputKind.ENVIRONMENT, name="", path=b"/venv")] if "VENV" in environ else []
+    )
     plan = Plan(
         "name",
         job_of(environ),

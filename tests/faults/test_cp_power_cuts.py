@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.values.locations import COPY_PREFIX
 from swarmcache.writeback.copy import copy_files
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
@@ -59,7 +59,7 @@ def test_results_are_whole_durable_and_before_their_markers(tmp_path, form):
     sources = [local] if form == "new directory" else [local / name for name in FILES]
 
     recorder = ThreadRecorder(remote)
-    client = Client(b"/nonexistent/daemon.sock")
+    client = BaseClient(b"/nonexistent/daemon.sock")
     with watched(recorder):
         for outcome in copy_files(
             client, map(bytes, sources), bytes(remote), recursive=form != "list"

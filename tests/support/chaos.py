@@ -42,7 +42,7 @@ from random import Random
 from typing import IO, Any
 
 import swarmcache
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.app import build_app, run
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import SwarmcacheError
@@ -130,7 +130,7 @@ class Job:
 
     def _hold(self) -> int:
         """Hold a copy for longer than ``min_age``; it must not be evicted."""
-        client = Client(self.command[1].removeprefix("--socket="))
+        client = BaseClient(self.command[1].removeprefix("--socket="))
         answer = client.hold(self.command[-1]).answer
         if answer.cached:
             time.sleep(HELD_S)
@@ -472,7 +472,7 @@ class Chaos:
 
     def _status(self, node: str) -> dict[str, Any] | None:
         try:
-            with Client(bytes(self._socket(node))) as client:
+            with BaseClient(bytes(self._socket(node))) as client:
                 return client.status()
         except SwarmcacheError:
             return None
@@ -521,7 +521,7 @@ class Chaos:
                 self._report(f"the index and the disk do not agree on {stray}")
 
     def _has_copy(self, node: str, source: Path) -> bool:
-        with Client(bytes(self._socket(node))) as client:
+        with BaseClient(bytes(self._socket(node))) as client:
             client.connections.claims = False  # the files do not fit all at once
             answer = client.get(source)  # fails until other copies are old enough to evict
             return answer.cached and digest_at(Path(answer.path)) == digest_at(source)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.app import run
 from swarmcache.writeback.copy import CopyProgress, copy_files
 
@@ -83,7 +83,7 @@ def _copy_and_die(command: list[str], when: str) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
     *sources, destination = map(os.fsencode, command[1:])
-    for outcome in copy_files(Client(), sources, destination, on_progress=die):
+    for outcome in copy_files(BaseClient(), sources, destination, on_progress=die):
         print(outcome)
 
 

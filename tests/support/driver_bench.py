@@ -126,7 +126,9 @@ class DriverBench:
         span = (version.version_id, first, len(data), b"".join(digests))
 
         driver.fetch(events.FetchChunk(*span, PEER, 0, DEADLINE_S, DEADLINE_S, 0, **options))
-        return await self.take(events.ChunkArrived | events.ChunkCorrupt | events.PeerUnreachable)
+        return await self.take(
+            events.ChunkArrived | events.ChunkMismatched | events.PeerUnreachable
+        )
 
     async def read(self, driver, version, first, count):
         """Have some chunks read under a new lease; return the final event."""

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import swarmcache
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from testbed import fork_server
 from testbed.box import wait_until
 from testbed.fork_server import NO_CERTIFICATES, Forked
@@ -179,7 +179,7 @@ class LocalNode(Server):
         return files
 
     def status(self, *, measure: bool = False) -> dict[str, Any]:
-        with Client(os.fsencode(self.socket)) as client:
+        with BaseClient(os.fsencode(self.socket)) as client:
             return client.connections.status(measure=measure)
 
     def wait_for_tracker(self) -> None:

@@ -23,7 +23,7 @@ from random import Random
 
 from blake3 import blake3
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, Connection
 from tests.support.local_daemons import COMMAND
 
@@ -34,7 +34,7 @@ class Reader:
     def __init__(self, socket: str, rng: Random, min_age_s: float, sources: Sequence[Path]) -> None:
         self.happened: Counter[str] = Counter()
         self._socket = socket
-        self._client = Client(socket)
+        self._client = BaseClient(socket)
         self._client.connections.claims = False  # or nothing could be evicted
         self._rng = rng
         self._min_age_s = min_age_s

@@ -19,7 +19,7 @@ from typing import Any
 
 from blake3 import blake3
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.errors import DaemonUnavailable
 from testbed.box import Box, Cluster, Host, Process, wait_until
 
@@ -138,7 +138,7 @@ class Swarm:
     def status(self, node: Host) -> dict[str, Any]:
         """The node's ``swarmcache status --json``, without starting a process."""
         socket = f"/proc/{node.keeper.pid}/root{Cluster.SOCKET}"
-        with Client(socket) as client:
+        with BaseClient(socket) as client:
             return client.status()
 
     def wait_for(

@@ -15,13 +15,13 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from swarmcache.directories.client.packs import Pack
+from swarmcache.directories.client.packs import PackReading
 from swarmcache.directories.client.trees import Tree, Work
 from swarmcache.directories.workers.pool import Gate, file_workers
 from swarmcache.engine.client.answers import Answer, NewCopy, Progress
 from swarmcache.engine.client.files.exchanges import Exchanges
 from swarmcache.engine.client.local_socket import Connections, reason_of
-from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.slot import HeldSlot
 from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import (
     EntryUnreadable,
@@ -76,7 +76,7 @@ class Agent:
         self._changed = threading.Condition()
         self._leases: dict[int, float] = {}  # the deadline of each ``ReadPack``
         # By segment: the packs whose lease ended early. The next lease continues them.
-        self._unfinished: dict[bytes, Pack] = {}
+        self._unfinished: dict[bytes, PackReading] = {}
         self._exchanges: set[Exchanges] = set()  # of the running ``GetFiles``
         self._inbox: memoryview | None = None
         self._closed = False
@@ -199,7 +199,7 @@ class Agent:
     def _scan(self, task: Scan) -> bytes:
         """Scan the source, each operation only while the slot is valid. Returns the snapshot."""
         no_slot = "" if task.use_slot else "no tracker"
-        with closing(Slot(self._connections, self._tree.fd, no_slot, scan=True)) as slot:
+        with closing(HeldSlot(self._connections, self._tree.fd, no_slot, scan=True)) as slot:
             slot.begin()
 
             def gate() -> float:
@@ -229,7 +229,7 @@ class Agent:
         with self._changed:
             pack = self._unfinished.pop(segment, None)
         if pack is None:
-            pack = Pack(decode_segment(segment), place)
+            pack = PackReading(decode_segment(segment), place)
         else:
             pack.move_to(place)
 

@@ -43,7 +43,7 @@ _OUTDATED: dict[int | None, type[SourceChanged]] = {
 }
 
 
-class Pack:
+class PackReading:
     """The content of a pack, and the entries that have not been read into it, by offset.
 
     ``unchecked``: by path, those that were read but not compared with the file server afterwards.
@@ -68,7 +68,12 @@ def _buffer(size_bytes: int, place: memoryview | None) -> memoryview:
 
 
 def read_pack(
-    root: Root, pack: Pack, workers: Workers, per_task: int, gate: Gate, step: Callable[[], None]
+    root: Root,
+    pack: PackReading,
+    workers: Workers,
+    per_task: int,
+    gate: Gate,
+    step: Callable[[], None],
 ) -> memoryview:
     """Read the rest of a pack, in tasks of ``per_task`` files.
 
@@ -99,7 +104,7 @@ def _wait_until_settled(files: list[Entry]) -> None:
 
 
 def _read_files(
-    root: Root, pack: Pack, offsets: list[int], gate: Gate, step: Callable[[], None]
+    root: Root, pack: PackReading, offsets: list[int], gate: Gate, step: Callable[[], None]
 ) -> None:
     """Read the files at these offsets, which ascend."""
     entries = [pack.unread[offset] for offset in offsets]
@@ -137,7 +142,7 @@ class _Nfs4Devices(dict[int, bool]):
 
 
 def _check_unchecked(
-    root: Root, pack: Pack, group: TaskGroup, gate: Gate, step: Callable[[], None]
+    root: Root, pack: PackReading, group: TaskGroup, gate: Gate, step: Callable[[], None]
 ) -> None:
     """Compare the ``unchecked`` files with the server: by listings first, and the rest singly."""
 
@@ -160,7 +165,7 @@ def _check_unchecked(
 
 
 def _check_by_listing(
-    root: Root, pack: Pack, paths: list[bytes], listings: Listings, gate: Callable[[], None]
+    root: Root, pack: PackReading, paths: list[bytes], listings: Listings, gate: Callable[[], None]
 ) -> None:
     """Check those files of one directory whose attributes its listing refreshes."""
     by_name = {os.path.basename(path): path for path in paths}
@@ -181,7 +186,9 @@ def _check_by_listing(
             os.close(fd)
 
 
-def _check_each(root: Root, pack: Pack, paths: list[bytes], gate: Callable[[], None]) -> None:
+def _check_each(
+    root: Root, pack: PackReading, paths: list[bytes], gate: Callable[[], None]
+) -> None:
     for path in paths:
         entry = pack.unchecked[path]
         gate()

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from swarmcache.directories.client.packs import Pack, read_pack
+from swarmcache.directories.client.packs import PackReading, read_pack
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.client.scan import scan_directory, scan_selection
 from swarmcache.directories.workers.operations import FILE
@@ -53,7 +53,7 @@ class Tree(Protocol):
     def scan(self, task: Scan, work: Work) -> bytes:
         """List it, and return the snapshot."""
 
-    def read_pack(self, pack: Pack, per_task: int, work: Work) -> memoryview:
+    def read_pack(self, pack: PackReading, per_task: int, work: Work) -> memoryview:
         """Read the rest of a pack. Raises SourceChanged, SourceFailed."""
 
     def name_of(self, entry: Entry) -> bytes:
@@ -82,7 +82,7 @@ class FileTree:
             return scan_selection(self._root, self._selection, task, work.workers, work.gate)
         return scan_directory(self._root, task, work.workers, work.gate)
 
-    def read_pack(self, pack: Pack, per_task: int, work: Work) -> memoryview:
+    def read_pack(self, pack: PackReading, per_task: int, work: Work) -> memoryview:
         return read_pack(self._root, pack, work.workers, per_task, work.gate, work.step)
 
     def name_of(self, entry: Entry) -> bytes:

@@ -86,7 +86,7 @@ class _Pending:
             self.ended.set_result(error)
 
 
-class Channel:
+class ClientChannel:
     """Exchanges frames with one client.
 
     Call ``open``, run ``serve`` beside the request, and ``close`` in the end.

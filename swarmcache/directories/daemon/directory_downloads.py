@@ -27,7 +27,7 @@ class Arrived(Struct):
 
 
 @dataclass(eq=False)
-class DirectoryDownload:
+class ActiveRequest:
     """One request. ``missing``: the sizes of the large files still to come, by real path."""
 
     root: bytes
@@ -63,10 +63,10 @@ class DirectoryDownloads:
     """The running directory requests of a daemon. Used only in the event loop."""
 
     def __init__(self) -> None:
-        self._running: dict[DirectoryDownload, None] = {}
+        self._running: dict[ActiveRequest, None] = {}
 
     @contextmanager
-    def running(self, download: DirectoryDownload) -> Iterator[None]:
+    def running(self, download: ActiveRequest) -> Iterator[None]:
         self._running[download] = None
         try:
             yield
@@ -78,7 +78,7 @@ class DirectoryDownloads:
         for download in self._running:
             download.count(path, from_peers_bytes, from_server_bytes)
 
-    def distinct(self) -> list[DirectoryDownload]:
+    def distinct(self) -> list[ActiveRequest]:
         """One request per user and directory: the one that reports the largest size.
 
         The tasks of a job all ask, but only one of them builds.

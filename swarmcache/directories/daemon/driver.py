@@ -20,8 +20,8 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.daemon.channel import Channel
-from swarmcache.directories.daemon.directory_downloads import DirectoryDownload
+from swarmcache.directories.daemon.channel import ClientChannel
+from swarmcache.directories.daemon.directory_downloads import ActiveRequest
 from swarmcache.directories.daemon.donors import Donors
 from swarmcache.directories.daemon.filler import Divider, Filler
 from swarmcache.directories.daemon.packs import PackTransfers
@@ -37,7 +37,7 @@ from swarmcache.directories.store.building.build import Build, FinishedCopy
 from swarmcache.directories.store.building.local_files import LocalFiles
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import Credentials
-from swarmcache.engine.daemon.local.call_holds import CallHold
+from swarmcache.engine.daemon.local.call_holds import HeldCopies
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.size_classes import size_class
 from swarmcache.engine.wire.control import SnapshotId
@@ -120,7 +120,7 @@ class Subject:
     stable_inodes: bool = False
     credentials: Credentials | None = None
     is_counted: bool = True
-    call: CallHold | None = None
+    call: HeldCopies | None = None
 
 
 class RequestDriver:
@@ -130,7 +130,11 @@ class RequestDriver:
     """
 
     def __init__(
-        self, shared: Directories, subject: Subject, goal: Goal, channel: Channel | None = None
+        self,
+        shared: Directories,
+        subject: Subject,
+        goal: Goal,
+        channel: ClientChannel | None = None,
     ) -> None:
         self._context = shared.context
         self.machine = DirectoryRequest(goal, shared.budget, self._context.config.get.stall_s)
@@ -147,7 +151,7 @@ class RequestDriver:
         self._subject = subject
         self._source, self._user = subject.source, subject.user
         self._copy_source = subject.source  # that of the copy, which may be a portion
-        self._download = DirectoryDownload(self._source.root, self._user.name, self.machine)
+        self._download = ActiveRequest(self._source.root, self._user.name, self.machine)
         self._channel = channel
         self._driver: Driver[ev.RequestEvent, ev.RequestEffect] = Driver(
             self.machine, self._carry_out, ev.TimePassed()
@@ -174,7 +178,7 @@ class RequestDriver:
             with self._context.directory_downloads.running(self._download):
                 error = await asyncio.shield(self._answer)
         except asyncio.CancelledError:
-            self._submit(ev.Failed(SourceFailed("the request was withdrawn")))
+            self._submit(ev.OperationFailed(SourceFailed("the request was withdrawn")))
             await asyncio.shield(self._answer)
             raise
         if error is not None:
@@ -186,7 +190,7 @@ class RequestDriver:
         try:
             self._driver.handle(event)
         except Exception as error:  # a bug, which must not leave the request waiting
-            self._driver.handle(ev.Failed(error))
+            self._driver.handle(ev.OperationFailed(error))
 
     def _carry_out(self, effect: ev.RequestEffect) -> None:
         match effect:
@@ -196,7 +200,7 @@ class RequestDriver:
                 for task in self._operations:
                     task.cancel()
                 self._releasing = asyncio.create_task(self._release())
-            case ev.Answer():
+            case ev.Conclude():
                 self._answer.set_result(effect.error)
             case _:
                 self._operations.add(task := asyncio.create_task(self._operate(effect)))
@@ -214,7 +218,7 @@ class RequestDriver:
                 log.info("%r has changed: %s", os.fsdecode(self._source.root), error)
             if isinstance(error, SwarmcacheError):
                 drop_tracebacks(error)
-            event = ev.Failed(error)
+            event = ev.OperationFailed(error)
         self._operations.discard(asyncio.current_task())
         if self.machine.phase is not Phase.RELEASING:
             self._submit(event)
@@ -229,7 +233,7 @@ class RequestDriver:
                 if build is not None and not build.ended:
                     await self._in_thread(build.abort)
         except Exception as error:
-            self._submit(ev.Failed(error))
+            self._submit(ev.OperationFailed(error))
         finally:
             self._submit(ev.Released())
 
@@ -269,7 +273,7 @@ class RequestDriver:
                 return ready
 
     @property
-    def _client(self) -> Channel:
+    def _client(self) -> ClientChannel:
         assert self._channel is not None, "a prefetch has no client"
         return self._channel
 

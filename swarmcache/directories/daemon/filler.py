@@ -15,7 +15,7 @@ from itertools import count, groupby
 from typing import Any, NamedTuple
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.daemon.channel import Channel
+from swarmcache.directories.daemon.channel import ClientChannel
 from swarmcache.directories.daemon.donors import Donors
 from swarmcache.directories.daemon.pack_memory import PackMemory
 from swarmcache.directories.daemon.packs import Delivery, FragmentsRead, PackTransfers, Received
@@ -209,7 +209,7 @@ class Filler:
     wanted: Mapping[int, _WantedPack]
     file_server: str
     user: str
-    channel: Channel | None
+    channel: ClientChannel | None
     in_thread: Callable[..., Awaitable[Any]]
     downloading: set[VersionId]
     is_counted: bool

@@ -1,7 +1,7 @@
 """The events and effects of ``DirectoryRequest``.
 
 An ``Operation`` is an effect that takes time. It ends in the event that its docstring names or in
-``Failed``, unless ``Release`` cancels it. Times are on the daemon's clock.
+``OperationFailed``, unless ``Release`` cancels it. Times are on the daemon's clock.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class LargeFilesCached(Struct):
     from_file_server_bytes: int
 
 
-class Failed(Struct):
+class OperationFailed(Struct):
     """An operation has failed, or the request is withdrawn. The error's type is the cause."""
 
     error: Exception
@@ -161,7 +161,7 @@ RequestEvent = (
     | GroupEnded
     | SegmentFilled
     | LargeFilesCached
-    | Failed
+    | OperationFailed
     | Released
     | TimePassed
 )
@@ -285,7 +285,7 @@ class Release(Struct):
     """
 
 
-class Answer(Struct):
+class Conclude(Struct):
     """The last effect. Without an ``error`` the request has succeeded."""
 
     error: Exception | None
@@ -307,4 +307,4 @@ Operation = (
     | GetLargeFiles
     | Commit
 )
-RequestEffect = Operation | EndScanRight | Release | Answer
+RequestEffect = Operation | EndScanRight | Release | Conclude

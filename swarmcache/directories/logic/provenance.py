@@ -31,7 +31,7 @@ class Provenance(Enum):
     JOB = "anything else"
 
 
-class State(NamedTuple):
+class EntryState(NamedTuple):
     """A regular file or symbolic link, as it is on the disk or as a record describes it.
 
     ``link_text`` is empty for a file. ``inode`` is 0 if it is not recorded. A record without a
@@ -45,7 +45,9 @@ class State(NamedTuple):
     predates_boot: bool = False
 
 
-def provenance_of(found: State, recorded: Iterable[State], *, is_protected: bool) -> Provenance:
+def provenance_of(
+    found: EntryState, recorded: Iterable[EntryState], *, is_protected: bool
+) -> Provenance:
     """Compare an entry with the records of its path.
 
     ``is_protected``: it belongs to a daemon under another account, whose records are not at hand.
@@ -60,14 +62,14 @@ def provenance_of(found: State, recorded: Iterable[State], *, is_protected: bool
     return Provenance.COPY if is_ours else Provenance.JOB
 
 
-def _is_same_link(found: State, record: State) -> bool:
+def _is_same_link(found: EntryState, record: EntryState) -> bool:
     """The link that stands for a large file has that file's mtime, wherever it leads."""
     if record.link_text:
         return found.link_text == record.link_text
     return is_stored_time(found.mtime_ns, record.mtime_ns)
 
 
-def _is_same_file(found: State, record: State) -> bool:
+def _is_same_file(found: EntryState, record: EntryState) -> bool:
     if record.link_text or record.inode not in (0, found.inode):
         return False
     if found.size_bytes is None or record.size_bytes is None:

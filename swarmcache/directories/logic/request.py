@@ -113,7 +113,7 @@ class DirectoryRequest:
         self._scan_right_timeout_s = scan_right_timeout_s(stall_s)
         self._scanned = goal.offered
         self._revised: Revised | None = None
-        self._outcome: ev.Answer | None = None  # once no further attempt follows
+        self._outcome: ev.Conclude | None = None  # once no further attempt follows
 
         # The scan:
         self._started_s = goal.called_s
@@ -166,7 +166,7 @@ class DirectoryRequest:
                 return self._permit_settled(event)
             case _ if isinstance(event, ev.BuildEvent):
                 return self._handle_build(event, now_s)
-            case ev.Failed():
+            case ev.OperationFailed():
                 return self._failed(event.error)
             case ev.TimePassed():
                 return self._handle_time(now_s)
@@ -406,7 +406,7 @@ class DirectoryRequest:
         return self._release()
 
     def _finish(self, error: Exception | None) -> list[RequestEffect]:
-        self._outcome = ev.Answer(error)
+        self._outcome = ev.Conclude(error)
         return self._release()
 
     def _release(self) -> list[RequestEffect]:
@@ -415,8 +415,10 @@ class DirectoryRequest:
 
     def _handle_releasing(self, event: RequestEvent, now_s: float) -> list[RequestEffect]:
         """Wait for ``Released``. Then answer, or begin the next attempt."""
-        if isinstance(event, ev.Failed):  # operations are cancelled, so the request is withdrawn
-            self._outcome = self._outcome or ev.Answer(event.error)
+        if isinstance(
+            event, ev.OperationFailed
+        ):  # operations are cancelled, so the request is withdrawn
+            self._outcome = self._outcome or ev.Conclude(event.error)
         if not isinstance(event, ev.Released):
             return []
         if self._packs is not None:

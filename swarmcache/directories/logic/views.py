@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class State(NamedTuple):
+class Version(NamedTuple):
     """One state of a file or symbolic link."""
 
     inode: int
@@ -33,12 +33,12 @@ class Given(NamedTuple):
     source: int
 
     @property
-    def in_view(self) -> State:
-        return State(self.inode, self.size_bytes, self.mtime_ns)
+    def in_view(self) -> Version:
+        return Version(self.inode, self.size_bytes, self.mtime_ns)
 
     @property
-    def shared(self) -> State:
-        return State(self.source, self.size_bytes, self.mtime_ns)
+    def shared(self) -> Version:
+        return Version(self.source, self.size_bytes, self.mtime_ns)
 
     @property
     def is_hard_link(self) -> bool:
@@ -46,7 +46,7 @@ class Given(NamedTuple):
 
 
 # Stands for every directory, whose size and times say nothing about its origin.
-DIRECTORY = State(0, -1, 0)
+DIRECTORY = Version(0, -1, 0)
 GIVEN_DIRECTORY = Given(*DIRECTORY, source=0)
 
 
@@ -58,7 +58,7 @@ class Step(Enum):
     CONFLICT = auto()  # keep the job's change, although it hides a newer original, or removes one
 
 
-def step_for(given: Given | None, found: State | None, shared: State | None) -> Step:
+def step_for(given: Given | None, found: Version | None, shared: Version | None) -> Step:
     """The step for one name. None stands for an entry that does not exist."""
     was_in_view = given.in_view if given else None
     was_shared = given.shared if given else None
@@ -73,5 +73,5 @@ def step_for(given: Given | None, found: State | None, shared: State | None) -> 
     return Step.KEEP if found == shared == DIRECTORY else Step.CONFLICT
 
 
-def _version(state: State | None) -> tuple[int, int] | None:
+def _version(state: Version | None) -> tuple[int, int] | None:
     return state and (state.size_bytes, state.mtime_ns)

@@ -15,7 +15,7 @@ import msgspec
 from blake3 import blake3
 
 from swarmcache.directories.logic.indexes import PathIndex, RangeIndex, span_of
-from swarmcache.directories.logic.provenance import Provenance, State, provenance_of
+from swarmcache.directories.logic.provenance import EntryState, Provenance, provenance_of
 from swarmcache.directories.records.record import CachedDirectory, Listing, Record
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import Kind
@@ -133,13 +133,13 @@ class CopyTable:
         is_protected = status.st_uid == self._hidden_uid != user.uid
 
         marks = (status.st_size, status.st_mtime_ns, Stamp.of(status).inode)
-        found = State(*marks, link_text, predates_boot=status.st_ctime_ns < clock.booted_ns())
-        rows = (State(row.size_bytes, row.mtime_ns, row.inode) for row in replicas)
-        to_original = State(link_text=path)
+        found = EntryState(*marks, link_text, predates_boot=status.st_ctime_ns < clock.booted_ns())
+        rows = (EntryState(row.size_bytes, row.mtime_ns, row.inode) for row in replicas)
+        to_original = EntryState(link_text=path)
         recorded = chain([to_original], self._listed_states(user, path), rows)
         return provenance_of(found, recorded, is_protected=is_protected)
 
-    def _listed_states(self, user: User, path: bytes) -> Iterator[State]:
+    def _listed_states(self, user: User, path: bytes) -> Iterator[EntryState]:
         """Yield all that the user's copies may have put at a path."""
         for cached in self.covering(user, path):
             # The earlier states first: an update asks about the files that it is to replace.
@@ -147,7 +147,7 @@ class CopyTable:
                 yield from _states_in(record, listing, path)
 
 
-def _states_in(record: Record, listing: Listing, path: bytes) -> Iterator[State]:
+def _states_in(record: Record, listing: Listing, path: bytes) -> Iterator[EntryState]:
     """Yield the forms that a snapshot's entry can have in the copy."""
     entry = listing.get(record.name_of(path) or b"")
     if entry is None:
@@ -157,14 +157,14 @@ def _states_in(record: Record, listing: Listing, path: bytes) -> Iterator[State]
     if file is not None and file.kind is Kind.FILE:
         # Only its index row can vouch for a replica, but a link may stand for one.
         is_replica = file is entry and file.large and not record.is_writable(file.name)
-        yield State(None if is_replica else file.size_bytes, file.mtime_ns)
+        yield EntryState(None if is_replica else file.size_bytes, file.mtime_ns)
 
     if entry.kind is Kind.SYMLINK:
-        yield State(link_text=entry.target)
+        yield EntryState(link_text=entry.target)
     elif entry.kind is Kind.HARD_LINK:  # as the further name of a replica on another disk
-        yield State(link_text=os.path.relpath(record.path_of(entry.target), parent_of(path)))
+        yield EntryState(link_text=os.path.relpath(record.path_of(entry.target), parent_of(path)))
 
-    yield State(link_text=entry.real_path(record.root))  # it stands in during an update
+    yield EntryState(link_text=entry.real_path(record.root))  # it stands in during an update
 
 
 def read_records(cache_path: str) -> Iterator[Record]:

@@ -11,7 +11,7 @@ from swarmcache.directories.store.protection import Protection
 from swarmcache.directories.store.registry import Registry
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
-from swarmcache.engine.store.index.rows import Entry
+from swarmcache.engine.store.index.rows import ListedReplica
 from swarmcache.values.ids import CopyId, DirectoryId, as_version_ids
 from swarmcache.values.usage import Use
 
@@ -147,7 +147,7 @@ class Stays:
         jobs = disk.claims.jobs_on([user.uid], key)
         return {job for job in jobs if not self._waiver(user, job, key)}
 
-    def _claimants_of(self, entry: Entry) -> set[Job]:
+    def _claimants_of(self, entry: ListedReplica) -> set[Job]:
         path = entry.replica.path
         return {job for user in entry.links for job in self._claimants(self._disk, user, path)}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from swarmcache.engine.client.threads import CLEANUP_S, Call, Wakeup, check_cancelled
+from swarmcache.engine.client.threads import CLEANUP_S, CallState, Wakeup, check_cancelled
 from swarmcache.engine.client.workers import Workers
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -28,7 +28,7 @@ class Branches:
     ) -> None:
         self._request = request
         self._parts = parts
-        self._call = Call.for_branches(supervises=supervises)
+        self._call = CallState.for_branches(supervises=supervises)
         self._ready: dict[int, Answer] = {}
         self._events: list[Progress | BaseException] = []
         self._posted = Wakeup()

@@ -20,7 +20,7 @@ from swarmcache.engine.client.files.exchanges import LOOK_UP_FILES, LOOK_UPS_MAX
 from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.small_batches import PATIENCE_S, TIMEOUT_SHARE, Outcomes, SmallBatch
-from swarmcache.engine.client.threads import Call, Cancelled, note_exit, start_thread
+from swarmcache.engine.client.threads import CallState, Cancelled, note_exit, start_thread
 
 # In the running batches, as in one ``get_many``. A batch counts for ``PATIENCE_S`` at most, since
 # it may wait hours for a slot, and the calls behind it may be hits.
@@ -110,7 +110,7 @@ class _Batch:
         self._outcomes = [member.outcome for member in members]
         self._members = set(members)  # those whose calls have not ended
         self._free: Callable[[int], None] | None = free
-        self._call = Call()
+        self._call = CallState()
         self._files: SmallBatch | None = None
         self._timer = self._loop.call_later(PATIENCE_S, self._watch)
 

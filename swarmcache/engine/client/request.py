@@ -15,7 +15,7 @@ from swarmcache.engine.client.names import absolute
 from swarmcache.engine.client.threads import (
     CLEANUP_S,
     GRACE_S,
-    Call,
+    CallState,
     TimedOut,
     deadline_s,
     stream,
@@ -278,7 +278,7 @@ def originals(connections: Connections, paths: Sequence[bytes], error: TimedOut)
 
     # In a thread, because the settings that name the socket may be on the hung mount too.
     try:  # noqa: SIM105 (a hit does not import contextlib)
-        list(Call().results(report, -GRACE_S, None, CLEANUP_S))
+        list(CallState().results(report, -GRACE_S, None, CLEANUP_S))
     except TimedOut:
         pass
     return [

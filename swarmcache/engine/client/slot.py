@@ -42,7 +42,7 @@ DEADLINE_SKEW_MAX_S = 60.0
 EXPIRED_MAX = 3
 
 
-class Slot:
+class HeldSlot:
     """One slot of a directory's file server, from ``begin`` until ``close``.
 
     ``file_server``: its name, once the daemon has sent it. ``silent``: the daemon accepts requests

@@ -25,7 +25,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.batches import opened_sources
-from swarmcache.engine.client.daemon_client import AnyPath, Client
+from swarmcache.engine.client.daemon_client import AnyPath, BaseClient
 from swarmcache.engine.client.files.messages import get_line
 from swarmcache.engine.client.files.source import Relayed, Source, open_source
 from swarmcache.engine.client.holds import Hold, held_copy, silence_limit_s
@@ -79,7 +79,7 @@ class _Request:
     """A streaming ``get`` of one file. Raises one of ``_FAILURES``."""
 
     def __init__(
-        self, client: Client, source: Source, wait_s: float | None, *, progress: bool
+        self, client: BaseClient, source: Source, wait_s: float | None, *, progress: bool
     ) -> None:
         self._pid = os.getpid()
         self.cancellable = client.connections.cancellable
@@ -140,11 +140,11 @@ class _File:
 
 
 class FileStream:
-    """The iterator of ``Client.iter_files``. It holds the current file and ``ahead`` more."""
+    """The iterator of ``BaseClient.iter_files``. It holds the current file and ``ahead`` more."""
 
     def __init__(
         self,
-        client: Client,
+        client: BaseClient,
         paths: Iterable[AnyPath],
         ahead: int,
         timeout_s: float | None,

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 GRACE_S = 2.0  # how long after ``timeout_s`` the daemon's reply may arrive
 CLEANUP_S = 0.5
-SLOW_S = 2.0  # see ``Call``; at most ``GRACE_S``, so that it precedes every timeout
+SLOW_S = 2.0  # see ``CallState``; at most ``GRACE_S``, so that it precedes every timeout
 POLL_S = 0.1  # how soon a waiting thread notices a cancellation
 LISTEN_S = 1.0  # see ``AwakeClock``
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
@@ -44,8 +44,8 @@ STUCK_MAX = 8
 EXITING_MAX = 128  # more than the threads of one ``get_many``
 _NEVER = float("inf")
 
-_running: dict[int, Call] = {}  # by thread
-_cancelled: set[Call] = set()  # those whose threads have not ended
+_running: dict[int, CallState] = {}  # by thread
+_cancelled: set[CallState] = set()  # those whose threads have not ended
 _exiting: list[int] = []  # the kernel's ids of the latest threads whose calls have ended
 
 
@@ -82,7 +82,7 @@ class TimedOut(SwarmcacheError):
     reason_code = ReasonCode.TIMEOUT
 
 
-class Call:
+class CallState:
     """The state that a caller shares with the thread of its call.
 
     ``paths``: those that it works on. ``supervises``: its thread is a caller like the main thread,
@@ -115,7 +115,7 @@ class Call:
         self._reported = Wakeup()
 
     @classmethod
-    def for_branches(cls, *, supervises: bool) -> Call:
+    def for_branches(cls, *, supervises: bool) -> CallState:
         """A part of the current call for other threads, which can be cancelled by itself."""
         part = cls(supervises=supervises)
         if supervises:
@@ -317,7 +317,9 @@ def stream(
         finally:
             del nested_paths[token]
     else:
-        yield from Call(paths, on_slow=on_slow).results(produce, timeout_s, on_progress, cleanup_s)
+        yield from CallState(paths, on_slow=on_slow).results(
+            produce, timeout_s, on_progress, cleanup_s
+        )
 
 
 def call(
@@ -331,7 +333,7 @@ def call(
         return function(on_progress)
     interruptible = _thread.get_ident() in _running or _thread.get_native_id() == os.getpid()
     if timeout_s is None and on_progress is None and not interruptible:  # nothing can end it early
-        return Call().run_here(function, None)
+        return CallState().run_here(function, None)
     (result,) = stream(lambda report: (function(report),), paths, timeout_s, on_progress)
     return result
 
@@ -341,7 +343,7 @@ def ends_within(limit_s: float, function: Callable[[], object]) -> bool:
 
     If not, it is cancelled. Its exception is raised here.
     """
-    part, ended, errors = Call(), Wakeup(), []
+    part, ended, errors = CallState(), Wakeup(), []
 
     def work() -> None:
         try:
@@ -370,7 +372,7 @@ def side_by_side(
 ) -> list[Result]:
     """Return ``function(item)`` for each item, in order, from calls that overlap if they wait.
 
-    This is ``parallel_map`` of ``system/side_by_side.py``. Its threads join the current ``Call``,
+    This is ``parallel_map`` of ``system/side_by_side.py``. Its threads join the current call,
     so that cancelling that call cancels them too.
     """
     items = list(items)
@@ -380,7 +382,7 @@ def side_by_side(
         from swarmcache.system.side_by_side import parallel_map
 
     caller = _thread.get_ident()
-    own = _running.get(caller) or Call(supervises=True)
+    own = _running.get(caller) or CallState(supervises=True)
 
     def run(work: Work) -> None:
         own.run_here(work)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]
 import os
 
-from swarmcache.engine.client.threads import CLEANUP_S, Call
+from swarmcache.engine.client.threads import CLEANUP_S, CallState
 from swarmcache.system.open_files import close_before_exit
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -55,7 +55,7 @@ def run_until_signal(command: Callable[[], int], *, copies: bool = False) -> int
         try:
             former = _install(handle, _ENDING + _ENDING_A_COPY if copies else _ENDING)
             # The main thread only waits here, so a signal can interrupt it.
-            call = Call(supervises=True)
+            call = CallState(supervises=True)
             (code,) = call.results(lambda _: (command(),), None, None, cleanup_s + CLEANUP_S)
         finally:
             running = False

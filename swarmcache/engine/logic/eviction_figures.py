@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from itertools import accumulate, zip_longest
 
 from swarmcache.engine.wire import status as doc
-from swarmcache.engine.wire.control import EVICTION_AGES_S, Evictions
+from swarmcache.engine.wire.control import EVICTION_AGES_S, EvictionReport
 
 AGE_CLASSES = len(EVICTION_AGES_S) + 1
 # 2 MiB for half a million keys. About one fetch in 500 million is mistaken for a repeated one.
@@ -63,7 +63,7 @@ class EvictionCounter:
     """The ``totals`` of one node."""
 
     def __init__(self) -> None:
-        self.totals = Evictions()
+        self.totals = EvictionReport()
         self._ghosts = GhostList()
 
     def evicted(self, keys: Iterable[bytes], size_bytes: int, age_s: float) -> None:
@@ -71,20 +71,20 @@ class EvictionCounter:
         age_s = max(age_s, 0.0)
         # A histogram with a single count, in the class of this age.
         by_age = (0,) * bisect_left(EVICTION_AGES_S, age_s) + (1,)
-        self.totals = combined(self.totals, Evictions(size_bytes, 0, by_age, round(age_s)))
+        self.totals = combined(self.totals, EvictionReport(size_bytes, 0, by_age, round(age_s)))
         for key in keys:
             self._ghosts.add(key)
 
     def fetched(self, key: bytes, size_bytes: int) -> None:
         """Count a fetch, if it follows an eviction of the same."""
         if self._ghosts.take(key):
-            self.totals = combined(self.totals, Evictions(refetched_bytes=size_bytes))
+            self.totals = combined(self.totals, EvictionReport(refetched_bytes=size_bytes))
 
 
-def combined(totals: Evictions, more: Evictions, sign: int = 1) -> Evictions:
+def combined(totals: EvictionReport, more: EvictionReport, sign: int = 1) -> EvictionReport:
     """The sum of two sets of figures, or with a ``sign`` of -1 their difference."""
     by_age = zip_longest(totals.by_age, more.by_age, fillvalue=0)
-    return Evictions(
+    return EvictionReport(
         totals.evicted_bytes + sign * more.evicted_bytes,
         totals.refetched_bytes + sign * more.refetched_bytes,
         tuple([count + sign * added for count, added in by_age]),
@@ -92,7 +92,7 @@ def combined(totals: Evictions, more: Evictions, sign: int = 1) -> Evictions:
     )
 
 
-def describe_evictions(evictions: Evictions) -> doc.Evictions:
+def describe_evictions(evictions: EvictionReport) -> doc.Evictions:
     """The figures as the status has them."""
     by_age = [*evictions.by_age, *[0] * AGE_CLASSES][:AGE_CLASSES]
     return {

@@ -12,7 +12,7 @@ from swarmcache.engine.logic.claims import Asker, Job
 from swarmcache.engine.logic.eviction_figures import EvictionCounter, GhostList
 from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.store.index.rows import Replica
-from swarmcache.engine.wire.control import Evictions
+from swarmcache.engine.wire.control import EvictionReport
 from swarmcache.engine.wire.snapshot import is_synthetic
 from swarmcache.values.ids import CopyId, VersionId
 
@@ -35,7 +35,7 @@ class EvictionLog:
         self._lock = threading.Lock()
 
     @property
-    def totals(self) -> Evictions:
+    def totals(self) -> EvictionReport:
         return self._counter.totals
 
     def outdated(self, version_id: VersionId) -> None:

@@ -13,7 +13,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.cache_listing import pin_owner_name
 from swarmcache.engine.store.disk_set import DiskSet
-from swarmcache.engine.store.index.rows import Entry
+from swarmcache.engine.store.index.rows import ListedReplica
 from swarmcache.engine.wire.control import HeldReplica, ReplicaUser
 from swarmcache.engine.wire.snapshot import is_synthetic
 from swarmcache.system.files.disk_calls import disk_errors
@@ -81,7 +81,7 @@ class Survey:
                     found.append(HeldReplica(key, row.path, row.size_bytes, idle_s, users))
             yield found
 
-    def _opened(self, disk: CacheDir, entries: Iterable[Entry]) -> set[VersionId]:
+    def _opened(self, disk: CacheDir, entries: Iterable[ListedReplica]) -> set[VersionId]:
         with disk_errors("find out which files are in use"):
             device = disk.root.file_device
             rows = {(device, entry.replica.stamp.inode): entry.replica for entry in entries}

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from swarmcache.directories.client.packs import Pack
+from swarmcache.directories.client.packs import PackReading
 from swarmcache.directories.client.trees import Work
 from swarmcache.directories.logic.scan_limits import THREADS_REMOTE
 from swarmcache.engine.client.workers import TaskGroup
@@ -83,7 +83,7 @@ class Prefix:
         finally:
             self.listed_count = 0
 
-    def read_pack(self, pack: Pack, per_task: int, work: Work) -> memoryview:
+    def read_pack(self, pack: PackReading, per_task: int, work: Work) -> memoryview:
         """Read the rest of a pack. It has one slot, and so at most ``THREADS_REMOTE`` requests."""
         offsets = deque(pack.unread)
 
@@ -153,7 +153,7 @@ class Prefix:
         group.wait()
         return found
 
-    def _read_file(self, pack: Pack, offset: int, work: Work) -> None:
+    def _read_file(self, pack: PackReading, offset: int, work: Work) -> None:
         entry = pack.unread[offset]
         key = self._prefix + entry.name.decode()
         work.gate()

@@ -101,7 +101,7 @@ class PlaceFailed(Struct):
     reason: str
 
 
-class Leaving(Struct):
+class Exiting(Struct):
     """The last event: the daemon exits. ``idle``: its tracker has no other node and no lease."""
 
     idle: bool
@@ -114,7 +114,7 @@ SharingEvent: TypeAlias = (
     | NodeReplied
     | NodeUnreachable
     | ActingTrackerGone
-    | Leaving
+    | Exiting
     | TimePassed
 )
 
@@ -237,7 +237,7 @@ class Sharing:
                 self._on_no_tracker(event.node, now_s, effects, gone=event.gone)
             case ActingTrackerGone() if event.node == self.session:
                 self._on_session_end(now_s)
-            case Leaving():
+            case Exiting():
                 self._leave(now_s, effects, idle=event.idle)
             case TimePassed():
                 self._on_time(now_s, effects)

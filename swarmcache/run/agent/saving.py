@@ -255,7 +255,7 @@ def _is_result(file: AddedFile) -> bool:
     return not file.is_touched
 
 
-class Unsaved:
+class UnsavedLinks:
     """The links that keep a job's files on one node until they are saved, whatever happens.
 
     Before the first file is saved, each gets a hard link in a directory that no clean-up removes:

@@ -10,7 +10,7 @@ from swarmcache.engine.client.names import may_be_bundle
 from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.inputs import bypassed
 from swarmcache.run.logic import handover
-from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
+from swarmcache.run.logic.protocol import Input, InputKind, Options, Plan
 from swarmcache.run.originals import can_write, members_of
 from swarmcache.run.running_daemon import (
     configured_encryption,
@@ -24,8 +24,8 @@ def warn_of_options(command: list[str], options: Options, plan: Plan) -> None:
     """Warn of options that may not do what the user expects."""
     for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
         report(line)
-    has_prefetch = any(each.kind is Kind.DATA and not each.name for each in options.inputs)
-    is_shared = has_prefetch or any(each.kind is Kind.ENVIRONMENT for each in options.inputs)
+    has_prefetch = any(each.kind is InputKind.DATA and not each.name for each in options.inputs)
+    is_shared = has_prefetch or any(each.kind is InputKind.ENVIRONMENT for each in options.inputs)
     if options.writable and is_shared and not plan.daemons:
         report(
             "--writable: with a permanent daemon your jobs on a node share the files of --prefetch"

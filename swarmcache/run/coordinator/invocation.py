@@ -13,7 +13,7 @@ from swarmcache.inputs.hub.variables import RUN_VARIABLE
 from swarmcache.run.inputs import ENVIRONMENT, misspelt, substituted
 from swarmcache.run.job import Context
 from swarmcache.run.logic.changed_variables import names_in_record, record_of
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.run.task import srun
 from swarmcache.run.task.interpreter import main_command
 from swarmcache.run.task.wrappers import BINDS_VARIABLE, copy_tool_variables, wrapper_variables
@@ -60,12 +60,12 @@ def invocation(
 
         job_environ |= variables(command, inputs, directory, job_environ)
     job_environ |= {**own, **_own_command(job_environ)}
-    if directory and any(given.kind in (Kind.DATA, Kind.MOUNT) for given in inputs):
+    if directory and any(given.kind in (InputKind.DATA, InputKind.MOUNT) for given in inputs):
         job_environ[DATA_VARIABLE] = os.fsdecode(directory)
     # A node with neither links nor a cache may lack the programs that the wrappers start.
     has_wrappers = bool(directory) or BINDS_VARIABLE in own
     if directory and (may_copy_back or MOUNTS_VARIABLE in own):
-        has_mounts = any(given.kind is Kind.MOUNT for given in inputs)
+        has_mounts = any(given.kind is InputKind.MOUNT for given in inputs)
         job_environ |= copy_tool_variables(
             job_environ, copies_back=may_copy_back, has_mounts=has_mounts
         )

@@ -31,7 +31,7 @@ from swarmcache.run.coordinator.launcher import Launcher
 from swarmcache.run.coordinator.share import advice_to_array, shared
 from swarmcache.run.logic.coordinator import Coordinator
 from swarmcache.run.logic.phases import PhaseTimes
-from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
+from swarmcache.run.logic.protocol import Input, InputKind, Options, Plan
 from swarmcache.run.running_daemon import (
     configured_encryption,
     has_permanent_daemon,
@@ -144,8 +144,8 @@ def _resolved(inputs: Sequence[Input]) -> list[Input]:
     NAME that the job uses. Raises SourceUnreadable, LocalError.
     """
     result = [
-        replace(given, kind=Kind.PACKED_ENVIRONMENT)
-        if given.kind is Kind.ENVIRONMENT and os.path.isfile(given.path)
+        replace(given, kind=InputKind.PACKED_ENVIRONMENT)
+        if given.kind is InputKind.ENVIRONMENT and os.path.isfile(given.path)
         else given
         for given in _with_supported_urls(inputs)
     ]
@@ -172,7 +172,7 @@ def _with_supported_urls(inputs: Sequence[Input]) -> Iterator[Input]:
     Raises SourceUnreadable for one with a NAME.
     """
     for given in inputs:
-        if has_bucket_scheme(given.typed) and given.kind in (Kind.DATA, Kind.ARCHIVE):
+        if has_bucket_scheme(given.typed) and given.kind in (InputKind.DATA, InputKind.ARCHIVE):
             if is_bucket_url(given.typed):
                 yield replace(given, path=given.typed)
                 continue
@@ -195,7 +195,7 @@ def _problem_of_url(given: Input) -> str:
         return LOST_SLASH
     if not is_unsupported_url(given.typed):
         return ""
-    if given.kind is Kind.MOUNT and has_bucket_scheme(given.typed):
+    if given.kind is InputKind.MOUNT and has_bucket_scheme(given.typed):
         return f"{URL_REFUSED}; with --data, {SELECTION_ADVICE}"
     return URL_REFUSED
 
@@ -206,7 +206,7 @@ def _recent_work(options: Options) -> list[bytes]:
     A project is a mounted directory that contains the working directory. After
     ``_RECENT_WORK_SEARCH_MAX_S``, the entries found so far are returned.
     """
-    mounts = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
+    mounts = [given.path for given in options.inputs if given.kind is InputKind.MOUNT]
     if not mounts:
         return []
 

@@ -28,7 +28,7 @@ from swarmcache.run import code_archive
 from swarmcache.run.coordinator.launcher import Launcher
 from swarmcache.run.logic import events
 from swarmcache.run.logic import protocol as messages
-from swarmcache.run.logic.coordinator import Coordinator, Phase
+from swarmcache.run.logic.coordinator import Coordinator, JobPhase
 from swarmcache.run.processes import ignore_job_signals, refusal_of
 from swarmcache.system.console import report
 
@@ -86,7 +86,7 @@ class Swarm:
 
         for number, launcher in enumerate(self._launchers):
             self._launch(number, launcher)
-        self._serve_until(Phase.RUNNING)
+        self._serve_until(JobPhase.RUNNING)
 
     def activate(self, request: bytes) -> bytes:
         """Have the first node activate an environment, and return its reply. Raises LocalError."""
@@ -142,12 +142,12 @@ class Swarm:
         """
         self.quiet, self._meter = True, Meter()
         self._handle(events.StopWanted(at_once, wait))
-        self._serve_until(Phase.DONE)
+        self._serve_until(JobPhase.DONE)
         for channel in self._channels.values():
             channel.process.poll()
         return self._kept
 
-    def _serve_until(self, phase: Phase) -> None:
+    def _serve_until(self, phase: JobPhase) -> None:
         try:
             while self.state.phase < phase:
                 if progress := self.state.progress():

@@ -25,7 +25,7 @@ from swarmcache.errors import ReasonCode
 from swarmcache.run.fetcher.requests import Query, Requests
 from swarmcache.run.logic import retries, room
 from swarmcache.run.logic.mounts import MOUNTS_MAX
-from swarmcache.run.logic.protocol import Kind
+from swarmcache.run.logic.protocol import InputKind
 from swarmcache.run.mounts.sources import Sources, outermost
 from swarmcache.values.paths import is_below, is_within
 
@@ -187,7 +187,7 @@ class Copying:
 
     def _fetch_files(self, file_sets: list[_Input], paths: list[bytes]) -> None:
         """Cache these paths of some sets of files, in one request."""
-        query = Query(Kind.MOUNT, paths)
+        query = Query(InputKind.MOUNT, paths)
         answers = self._channel.get(query) if paths else []
 
         had_room = set()

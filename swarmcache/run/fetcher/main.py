@@ -24,7 +24,7 @@ from swarmcache.run.fetcher.notices import CopiedDirectories
 from swarmcache.run.fetcher.placing import Placing
 from swarmcache.run.fetcher.reporter import Reporter
 from swarmcache.run.fetcher.requests import Requests
-from swarmcache.run.fetcher.round import Context, Linking, Round
+from swarmcache.run.fetcher.round import Linking, Round, RoundContext
 from swarmcache.run.fetcher.trees import Trees
 from swarmcache.run.logic import rounds
 from swarmcache.run.logic.lifetime import HEARTBEAT_S
@@ -49,7 +49,7 @@ class _Fetcher:
         requests = Requests(order, agent_began_s)
         trees = Trees(order, exclusions, self._note_progress)
         placing = Placing(trees, reporter, self._request_again)
-        self._context = Context(
+        self._context = RoundContext(
             order=order,
             began_ns=time.time_ns(),
             namespace=namespace.find(order.directories),

@@ -27,9 +27,9 @@ from swarmcache.run.fetcher.trees import OwnTrees
 from swarmcache.run.logic.mount_policy import GIT, RECENT_DAYS
 from swarmcache.run.logic.mounts import BUDGET, MOUNTS_MAX, choose
 from swarmcache.run.logic.phases import Phase
-from swarmcache.run.logic.protocol import CacheUsers, Fetch, Kind, Mount, Mounted
+from swarmcache.run.logic.protocol import CacheUsers, Fetch, InputKind, Mount, Mounted
 from swarmcache.run.mounts.mixture import would_mix_versions
-from swarmcache.run.mounts.mounter import Mounter, Outcome
+from swarmcache.run.mounts.mounter import Mounter, MountResults
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.mounts.namespace import find as find_namespace
 from swarmcache.run.mounts.ordering import Unordered, order_listings
@@ -80,7 +80,7 @@ class Mounting:
         self._shortages: Mapping[bytes, Shortage] = {}
 
         # Under ``--no-wait``, each input has a round of its own.
-        self._all_paths = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
+        self._all_paths = [given.path for given in options.inputs if given.kind is InputKind.MOUNT]
         self._projects = Projects(options, lambda: self._expand(self._all_paths))
 
     # --- caching ---------------------------------------------------------------------------------
@@ -126,8 +126,10 @@ class Mounting:
     def query_for(self, directory: bytes) -> Query:
         if self._is_library(directory):
             unneeded = left_out_of(directory, self._sources.libraries[directory])
-            return Query(Kind.MOUNT, [directory], unneeded=unneeded)
-        return Query(Kind.MOUNT, [directory], excluded={directory: self._not_to_copy(directory)})
+            return Query(InputKind.MOUNT, [directory], unneeded=unneeded)
+        return Query(
+            InputKind.MOUNT, [directory], excluded={directory: self._not_to_copy(directory)}
+        )
 
     def _is_library(self, root: bytes) -> bool:
         return root in self._sources.libraries and root not in self._sources.directories
@@ -187,7 +189,7 @@ class Mounting:
         needs_originals = tree.top.mounts > MOUNTS_MAX and 0 < tree.left_out_count <= BUDGET
         if needs_originals and not answer.left_out_bytes:
             excluded = {root: self._projects.unneeded(root)}
-            unexcluded = Query(Kind.MOUNT, [root], excluded=excluded, exact=query.exact)
+            unexcluded = Query(InputKind.MOUNT, [root], excluded=excluded, exact=query.exact)
             unexcluded = replace(unexcluded, trusts_site_list=answer.relies_on_site_list)
             (complete,) = self._channel.get(unexcluded)
             if isinstance(complete, DirectoryAnswer):
@@ -302,7 +304,7 @@ class Mounting:
                 unordered |= {mount.point: str(error) for mount in data}
         return unordered
 
-    def _report_originals(self, outcome: Outcome, beyond_limit: list[Mount]) -> None:
+    def _report_originals(self, outcome: MountResults, beyond_limit: list[Mount]) -> None:
         """Tell the user which paths were not mounted, with one line for each cause."""
         by_cause: dict[str, list[bytes]] = defaultdict(list)
         by_cause |= self._findings.without_tree
@@ -358,7 +360,7 @@ class Mounting:
                 kind="recent work",
             )
 
-    def _report_mounts(self, outcome: Outcome, directories: CopiedDirectories) -> None:
+    def _report_mounts(self, outcome: MountResults, directories: CopiedDirectories) -> None:
         if outcome.mounted:
             send(Mounted())
 
@@ -366,7 +368,7 @@ class Mounting:
             if mount.point in self._findings.crowded:
                 directories.add_closed(mount.point, self._table.pattern_to_open(mount.point))
 
-    def _report_bytecode(self, outcome: Outcome) -> None:
+    def _report_bytecode(self, outcome: MountResults) -> None:
         """Warn if an environment lacks bytecode in a directory that is mounted whole.
 
         Python cannot write any there. Elsewhere, the first job stores its bytecode.

@@ -33,7 +33,7 @@ from swarmcache.errors import DaemonRefused, LocalError
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.logic.private_copies import fits_private_copy, smallest_that_fit
-from swarmcache.run.logic.protocol import Cached, CacheUsers, Fetch, Kind, TookView
+from swarmcache.run.logic.protocol import Cached, CacheUsers, Fetch, InputKind, TookView
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.workspace.view_locks import take_view
 from swarmcache.system.copies import user_directory_of
@@ -108,7 +108,7 @@ class Trees:
 
     def _globs_for(self, job_input: JobInput, copy: bytes, original: bytes) -> Patterns:
         """The globs of ``--writable``, as the daemon matches them in one copy."""
-        if job_input.given.kind is Kind.ARCHIVE:
+        if job_input.given.kind is InputKind.ARCHIVE:
             return tuple(self._order.options.writable)
         if os.path.isdir(copy):
             return tuple(self._exclusions.writable_in([original]))

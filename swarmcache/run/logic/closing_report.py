@@ -38,7 +38,7 @@ WIDE_JOB_NODES = 8
 _FAIR_SHARE = 0.5
 
 
-class Verdict(IntEnum):
+class MountAdvice(IntEnum):
     """Whether a path is offered for ``--mount``, or why not."""
 
     OFFERED = auto()
@@ -50,7 +50,7 @@ class Verdict(IntEnum):
 
 
 class Finding(NamedTuple):
-    verdict: Verdict
+    verdict: MountAdvice
     path: bytes
 
 
@@ -60,7 +60,7 @@ def findings(reads: Sequence[ServerReads], is_input: Callable[[bytes], bool]) ->
 
 
 def _is_attributed(found: Finding) -> bool:
-    return found.verdict is not Verdict.UNATTRIBUTED
+    return found.verdict is not MountAdvice.UNATTRIBUTED
 
 
 def _with_directories(attributed: set[bytes]) -> set[bytes]:
@@ -153,31 +153,35 @@ class _Reads:
         if below and not _is_attributed(own):
             unclear_entries = sum(not all(map(_is_attributed, of_entry)) for of_entry in by_entry)
             return below if unclear_entries < ENTRIES_MIN else [*filter(_is_attributed, below), own]
-        return below if own.verdict != Verdict.OFFERED and 0 < len(below) <= FINDINGS_MAX else [own]
+        return (
+            below
+            if own.verdict != MountAdvice.OFFERED and 0 < len(below) <= FINDINGS_MAX
+            else [own]
+        )
 
-    def _verdict(self, path: bytes) -> Verdict:
+    def _verdict(self, path: bytes) -> MountAdvice:
         if path not in self._attributed:
-            return Verdict.UNATTRIBUTED
+            return MountAdvice.UNATTRIBUTED
         if path in self._changed or parent_of(path) in self._written:
-            return Verdict.CHANGED
+            return MountAdvice.CHANGED
         if path in self._environments:
             is_wide = self._environments[path] >= WIDE_JOB_NODES
-            return Verdict.OFFERED if is_wide else Verdict.NARROW_JOB
+            return MountAdvice.OFFERED if is_wide else MountAdvice.NARROW_JOB
         if path not in self._extents or path.endswith(b".bundle"):  # that mounts what it lists
-            return Verdict.UNMEASURED
+            return MountAdvice.UNMEASURED
 
         read_bytes = min(self._read_bytes[path], self._read_max_bytes)
         is_fair = read_bytes >= _FAIR_SHARE * self._extents[path].weight_bytes
-        return Verdict.OFFERED if is_fair else Verdict.LITTLE_READ
+        return MountAdvice.OFFERED if is_fair else MountAdvice.LITTLE_READ
 
 
 _CAUTIONS = {
-    Verdict.OFFERED: "",
-    Verdict.CHANGED: " (changed recently, so a job may write there)",
-    Verdict.NARROW_JOB: f" (an environment, worth a copy from {WIDE_JOB_NODES} nodes on)",
-    Verdict.LITTLE_READ: " (only a small part)",
-    Verdict.UNMEASURED: " (size unknown)",
-    Verdict.UNATTRIBUTED: " (perhaps by another job)",
+    MountAdvice.OFFERED: "",
+    MountAdvice.CHANGED: " (changed recently, so a job may write there)",
+    MountAdvice.NARROW_JOB: f" (an environment, worth a copy from {WIDE_JOB_NODES} nodes on)",
+    MountAdvice.LITTLE_READ: " (only a small part)",
+    MountAdvice.UNMEASURED: " (size unknown)",
+    MountAdvice.UNATTRIBUTED: " (perhaps by another job)",
 }
 
 
@@ -282,7 +286,7 @@ def _lines_of_other_reads(plan: Plan, outcome: Outcome, succeeded: bool) -> list
 
     places = [_text(path) + _CAUTIONS[verdict] for verdict, path in found]
     line = f"read from the file server: {_listed(places, FINDINGS_MAX)}"
-    offered = [path for verdict, path in found[:FINDINGS_MAX] if verdict is Verdict.OFFERED]
+    offered = [path for verdict, path in found[:FINDINGS_MAX] if verdict is MountAdvice.OFFERED]
     if offered and not all(observation.can_mount for observation in outcome.observations):
         line += "; these nodes allow no mounts, so a copy needs --data or --env"
     elif offered and succeeded:  # otherwise it may have ended before a write

@@ -56,7 +56,7 @@ _ISOLATED = (
 )
 
 
-class Phase(IntEnum):
+class JobPhase(IntEnum):
     STARTING = 0  # until each node is ready, has failed or is silent, or an input is unusable
     RUNNING = 1  # a node that was merely slow still joins
     CLEANING = 2  # the agents save files and remove their directories
@@ -131,7 +131,7 @@ class Coordinator:
         advice: str = "",
         times: PhaseTimes | None = None,
     ) -> None:
-        self.phase = Phase.STARTING
+        self.phase = JobPhase.STARTING
         self.terminated = self.lost_files = self.undelivered = False
         self._plan, self._silence_max_s, self._advice = plan, silence_max_s, advice
         self._launchers: dict[int, _Launcher] = {}
@@ -150,7 +150,7 @@ class Coordinator:
 
     def handle(self, event: events.Event, now_s: float) -> list[Effect]:
         # The next ``TimePassed`` looks at all nodes, once for the many lines of a wide job.
-        if self.phase is not Phase.ENDING:
+        if self.phase is not JobPhase.ENDING:
             self._phase_ends_s = now_s
         match event:
             case events.TimePassed():
@@ -176,13 +176,13 @@ class Coordinator:
             case events.CommandDue():
                 return self._ask_observers(event, now_s)
             case events.StopWanted():
-                self.phase, self._at_once, self._tell_s = Phase.CLEANING, event.at_once, math.inf
+                self.phase, self._at_once, self._tell_s = JobPhase.CLEANING, event.at_once, math.inf
                 self._clean_up_ends_s, self._trial = now_s + STOP_MAX_S, None
                 orders = self._to_all(messages.Stop(self._comparer())) if event.at_once else []
                 return [*orders, *self._to_all(None), *([] if event.wait else self._end(now_s))]
 
     def wake_at_s(self) -> float | None:
-        if self.phase is Phase.DONE:
+        if self.phase is JobPhase.DONE:
             return None
         trial_ends_s = self._trial.ends_s if self._trial else math.inf
         return min(self._heartbeat_s, self._phase_ends_s, self._tell_s, trial_ends_s)
@@ -190,7 +190,7 @@ class Coordinator:
     def check(self) -> None:
         for launcher in self._launchers.values():
             assert not launcher.ended or all(node.exited for node in launcher.nodes)
-        assert self.phase is not Phase.DONE or not self._problems.pending
+        assert self.phase is not JobPhase.DONE or not self._problems.pending
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -243,7 +243,7 @@ class Coordinator:
         return is_awaited and now_s < self._protection_ends_s
 
     def progress(self) -> handover.Progress | None:
-        if self.phase is Phase.STARTING:
+        if self.phase is JobPhase.STARTING:
             return handover.progress(self.inputs) if self._fetching else None
         saved_bytes = sum(node.saving.saved_bytes for node in self._nodes)
         total_bytes = sum(node.saving.total_bytes for node in self._nodes)
@@ -254,18 +254,18 @@ class Coordinator:
     def _advance(self, now_s: float) -> list[Effect]:
         """Enter the next phase if the current one is over, and otherwise update its deadline."""
         match self.phase:
-            case Phase.STARTING:
+            case JobPhase.STARTING:
                 hopeless = handover.is_hopeless(self._plan.options.inputs, self.inputs)
                 self._phase_ends_s = max(map(self._awaited_until_s, self._nodes), default=0.0)
                 if hopeless or now_s >= self._phase_ends_s:
                     return [*self._tell_choices(), *self._start_job(now_s, hopeless=hopeless)]
                 if all(node.chosen or node.failure for node in self._nodes):
                     return self._tell_choices()
-            case Phase.CLEANING:
+            case JobPhase.CLEANING:
                 self._phase_ends_s = self._clean_up_ends_s
                 if now_s >= self._phase_ends_s or not any(n.is_running for n in self._nodes):
                     return self._end(now_s)
-            case Phase.ENDING:
+            case JobPhase.ENDING:
                 left = [each for each in self._ending if not self._launchers[each].ended]
                 if now_s >= self._phase_ends_s or not left:
                     return [*(EndLauncher(each, force=True) for each in left), *self._finish()]
@@ -305,7 +305,7 @@ class Coordinator:
         if self._times and not all(node.ready for node in self._nodes):
             self._times.note_stall(now_s)
 
-        self.phase, self._phase_ends_s = Phase.RUNNING, math.inf
+        self.phase, self._phase_ends_s = JobPhase.RUNNING, math.inf
         is_early = not hopeless and not all(node.ready or node.exited for node in self._nodes)
         orders = self._to_all(messages.Started()) if is_early else []
         return [*orders, *self._tell(), *self._tell_times()]
@@ -319,7 +319,7 @@ class Coordinator:
 
     def _end(self, now_s: float) -> list[Effect]:
         """End the launchers that hang. An agent that still waits for the job cleans up alone."""
-        self.phase, self._phase_ends_s = Phase.ENDING, now_s + _LAUNCHER_END_MAX_S
+        self.phase, self._phase_ends_s = JobPhase.ENDING, now_s + _LAUNCHER_END_MAX_S
         effects: list[Effect] = []
         for number, launcher in self._launchers.items():
             if self._at_once or not any(node.is_running for node in launcher.nodes):
@@ -330,7 +330,7 @@ class Coordinator:
 
     def _finish(self) -> list[Effect]:
         """Enter the last phase, and tell the remaining problems and the summary."""
-        self.phase, nodes = Phase.DONE, self._nodes
+        self.phase, nodes = JobPhase.DONE, self._nodes
         for node in nodes if self._plan.daemons else ():
             if node.ready and node.exited and not (node.totals or node.failure):
                 self._problems.add(node.name, _VANISHED)
@@ -346,10 +346,10 @@ class Coordinator:
         if now_s < self._heartbeat_s:
             return []
         self._heartbeat_s = now_s + HEARTBEAT_S
-        if not self._plan.stays or self.phase > Phase.RUNNING:
+        if not self._plan.stays or self.phase > JobPhase.RUNNING:
             return []
         # srun continues when all processes of one node are killed, so no output ends.
-        for node in self._nodes if self.phase is Phase.RUNNING else ():
+        for node in self._nodes if self.phase is JobPhase.RUNNING else ():
             if node.ready and not (node.exited or node.failure or node.totals):
                 node.silent_beats += 1
                 if node.silent_beats == _SILENT_BEATS:
@@ -368,7 +368,7 @@ class Coordinator:
 
     def _tell_gathered(self, now_s: float) -> list[Effect]:
         """Tell the pending problems once they have waited for ``_GATHER_S``."""
-        if self._problems.pending and self.phase <= Phase.RUNNING:
+        if self._problems.pending and self.phase <= JobPhase.RUNNING:
             self._tell_s = min(self._tell_s, now_s + _GATHER_S)
         return self._tell() if now_s >= self._tell_s else []
 
@@ -441,14 +441,14 @@ class Coordinator:
     def _on_ended(self, event: events.LauncherEnded, now_s: float) -> list[Effect]:
         launcher = self._launchers[event.launcher]
         first = launcher.nodes[0]
-        if launcher.has_fallback and not first.launched and self.phase <= Phase.RUNNING:
+        if launcher.has_fallback and not first.launched and self.phase <= JobPhase.RUNNING:
             launcher.replaced = first.output or event.output or "the launcher gave no reason"
             return [events.LaunchFallback(event.launcher)]
         launcher.ended = True
         for node in launcher.nodes:
             reasons = [node.output or event.output, "" if node.launched else launcher.hint]
             self._exited(node, "; ".join(filter(None, reasons)))
-        return self._advance(now_s) if self.phase is Phase.ENDING else []
+        return self._advance(now_s) if self.phase is JobPhase.ENDING else []
 
     def _note_times(self, node: _Node, message: messages.Report | str, now_s: float) -> None:
         if self._times is None:
@@ -472,7 +472,7 @@ class Coordinator:
             case messages.Hello():
                 node.name, node.launched, node.output = message.host, True, ""
                 node.advanced_s = now_s
-                if message.tracker and not self._has_tracker and self.phase <= Phase.RUNNING:
+                if message.tracker and not self._has_tracker and self.phase <= JobPhase.RUNNING:
                     return self._on_first_offer(node, message, now_s)
             case messages.Probed():
                 node.reached[message.offer] = message.reached
@@ -534,7 +534,7 @@ class Coordinator:
         """Note that an agent has exited, which is a failure unless its work was over."""
         node.exited = True
         expected = (
-            self.phase > Phase.RUNNING
+            self.phase > JobPhase.RUNNING
             or node.totals
             or node.inputs.unfit
             or (node.ready and not self._plan.stays)
@@ -543,7 +543,7 @@ class Coordinator:
             self._failed(node, reason or "the agent exited without a message")
 
     def _failed(self, node: _Node, reason: str) -> None:
-        if self.phase > Phase.STARTING and not node.failure:
+        if self.phase > JobPhase.STARTING and not node.failure:
             self._problems.add(node.name, f"{_NO_DAEMON}: {reason}")
         node.failure = node.failure or reason
 

@@ -40,7 +40,7 @@ class Refusal(Enum):
     )
 
 
-class Verdict(Enum):
+class WriteFate(Enum):
     """What happens to a write that is not refused."""
 
     RELEASE = auto()
@@ -62,7 +62,7 @@ class Original(NamedTuple):
 
 def judge(
     manner: Manner, mount: Mount | None, original: Original, *, is_kept: bool
-) -> Verdict | Refusal:
+) -> WriteFate | Refusal:
     """Decide on a write to a read-only path. ``mount``: the one whose point is that path.
 
     ``is_kept``: the job has tried to keep the present content under another name. A script may
@@ -72,7 +72,7 @@ def judge(
     is_in_place = manner is Manner.IN_PLACE or (manner is Manner.FORCED and original.is_writable)
     is_in_place &= original.exists
     if not (original.is_writable if is_in_place else original.is_replaceable):
-        return Verdict.DENIED
+        return WriteFate.DENIED
 
     if manner is Manner.WITH_DIRECTORY:
         return Refusal.DIRECTORY
@@ -84,4 +84,4 @@ def judge(
         return Refusal.KEPT
     if is_in_place and original.link_count > 1:
         return Refusal.HARD_LINKED
-    return Verdict.RELEASE
+    return WriteFate.RELEASE

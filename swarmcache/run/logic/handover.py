@@ -16,7 +16,7 @@ from collections.abc import Collection, Sequence
 from msgspec import Struct, field
 
 from swarmcache.run.logic.problems import Problems
-from swarmcache.run.logic.protocol import Input, Kind, Options, Protected
+from swarmcache.run.logic.protocol import Input, InputKind, Options, Protected
 
 _REMEDY = "to use the original in that case, give --prefetch and call 'swarmcache get'"
 _MOUNTED = "it has no copy, so the job gets the original read-only, which takes a user namespace"
@@ -83,7 +83,11 @@ def refusals(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
     has_links = bool(common_directories(nodes))
     for given in inputs:
         if given.needs_copy:
-            lack = "it is not cached" if given.kind is Kind.DATA else "the archive is not unpacked"
+            lack = (
+                "it is not cached"
+                if given.kind is InputKind.DATA
+                else "the archive is not unpacked"
+            )
             lacking = [name for name, node in nodes if not node.fetched]
             for name in lacking or ([] if has_links else _without_links(nodes)):
                 problems.add(name, f"{given.option}: {lack} there")

@@ -20,7 +20,7 @@ GIT = b".git"
 _TELLING_ENDINGS = (b"/" + GIT, *LOCK_ENDINGS)
 
 
-class Verdict(Enum):
+class Treatment(Enum):
     """What the job sees at a path."""
 
     ORIGINAL = auto()  # with everything below it
@@ -44,25 +44,25 @@ class Project(Struct, frozen=True):
     named: AbstractSet[bytes] = frozenset()  # the paths in it with a ``--mount`` of their own
 
 
-def decide(entry: Candidate, layout: Layout, project: Project) -> Verdict:
+def decide(entry: Candidate, layout: Layout, project: Project) -> Treatment:
     """The verdict on an entry whose parent is not ``ORIGINAL``. The first matching rule wins."""
     path = entry.path
     if entry.is_excluded or path.endswith(b"/" + GIT):
-        return Verdict.ORIGINAL
+        return Treatment.ORIGINAL
 
     # Every container image has stale locks, and cannot be started with a mount inside it.
     is_lock = may_be_lock(path, is_empty=entry.is_empty_file)
     if (is_lock or path in layout.open_databases) and not is_in_any(path, layout.container_roots):
-        return Verdict.ORIGINAL
+        return Treatment.ORIGINAL
 
     if path in layout.container_roots:
-        return Verdict.ONE_MOUNT
+        return Treatment.ONE_MOUNT
 
     if not is_in_any(path, project.recent_work):
-        return Verdict.COPY
+        return Treatment.COPY
     if is_in_any(path, project.named) or layout.is_software(path):
-        return Verdict.COPY
-    return Verdict.RECENT_WORK
+        return Treatment.COPY
+    return Treatment.RECENT_WORK
 
 
 def exceptional_among(paths: Iterable[bytes], layout: Layout, project: Project) -> set[bytes]:

@@ -48,7 +48,7 @@ class CoversListed(Struct):
     covers: Collection[Cover]
 
 
-class Examined(Struct):
+class ParentsExamined(Struct):
     """The result of ``Examine``, without the parents that could not be reached."""
 
     stamps: Mapping[bytes, Stamp]
@@ -87,7 +87,7 @@ class Drop(Struct):
     points: list[bytes]
 
 
-Event = CoversListed | Examined | Compared | TimePassed
+Event = CoversListed | ParentsExamined | Compared | TimePassed
 Effect = Examine | Compare | Drop
 
 
@@ -108,7 +108,7 @@ class NameWatch:
             case TimePassed() if now_s >= self.wake_at_s():
                 self._round_at_s = now_s
                 return [Examine(sorted(self._covers))]
-            case Examined():
+            case ParentsExamined():
                 return [self._choose_listings(event.stamps)]
             case Compared():
                 self._pause(now_s)

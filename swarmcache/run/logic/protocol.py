@@ -24,7 +24,7 @@ ALONE = "this job runs alone, without --share"
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 
 
-class Kind(StrEnum):
+class InputKind(StrEnum):
     DATA = "data"
     ARCHIVE = "archive"
     ENVIRONMENT = "environment"
@@ -41,7 +41,7 @@ class Input(msgspec.Struct, frozen=True):
     * ``typed``: the path as the user has given it.
     """
 
-    kind: Kind
+    kind: InputKind
     path: bytes
     name: str = ""
     pinned: bytes = b""
@@ -56,7 +56,11 @@ class Input(msgspec.Struct, frozen=True):
         """What a node without a copy reads instead. An archive or a URL has no such path."""
         if self.is_url:
             return None
-        return self.path if self.kind in (Kind.DATA, Kind.ENVIRONMENT, Kind.MOUNT) else None
+        return (
+            self.path
+            if self.kind in (InputKind.DATA, InputKind.ENVIRONMENT, InputKind.MOUNT)
+            else None
+        )
 
     @property
     def needs_copy(self) -> bool:
@@ -67,11 +71,11 @@ class Input(msgspec.Struct, frozen=True):
     def is_linked(self) -> bool:
         """Whether the job reaches it through the node's directory of ``links``."""
         is_hub_name = bool(self.pinned) or not (self.path.startswith(b"/") or self.is_url)
-        return bool(self.name) or is_hub_name or self.kind is Kind.MOUNT
+        return bool(self.name) or is_hub_name or self.kind is InputKind.MOUNT
 
     @property
     def is_environment(self) -> bool:
-        return self.kind in (Kind.ENVIRONMENT, Kind.PACKED_ENVIRONMENT)
+        return self.kind in (InputKind.ENVIRONMENT, InputKind.PACKED_ENVIRONMENT)
 
     @property
     def option(self) -> str:
@@ -79,8 +83,8 @@ class Input(msgspec.Struct, frozen=True):
         if self.is_environment:
             return "--env"
         if not self.name:
-            return "--mount" if self.kind is Kind.MOUNT else "--prefetch"
-        return f"--{'data' if self.kind is Kind.DATA else 'extract'} {self.name}"
+            return "--mount" if self.kind is InputKind.MOUNT else "--prefetch"
+        return f"--{'data' if self.kind is InputKind.DATA else 'extract'} {self.name}"
 
 
 class Mount(msgspec.Struct, tag=True):
@@ -141,12 +145,14 @@ class Options(msgspec.Struct):
 
     def awaits(self, job_input: Input) -> bool:
         """Whether the command starts only once this input is cached."""
-        may_come_late = job_input.kind in (Kind.DATA, Kind.MOUNT) and not job_input.needs_copy
+        may_come_late = (
+            job_input.kind in (InputKind.DATA, InputKind.MOUNT) and not job_input.needs_copy
+        )
         return not (self.no_wait and may_come_late)
 
     def promises_copy(self, job_input: Input) -> bool:
         """Whether the job may treat the input's path as a copy, although it has an original."""
-        is_data = job_input.kind is Kind.DATA and bool(job_input.name)
+        is_data = job_input.kind is InputKind.DATA and bool(job_input.name)
         return is_data and job_input.original is not None and self.awaits(job_input)
 
     @property
@@ -156,7 +162,7 @@ class Options(msgspec.Struct):
 
     @property
     def mounts(self) -> bool:
-        return any(job_input.kind is Kind.MOUNT for job_input in self.inputs)
+        return any(job_input.kind is InputKind.MOUNT for job_input in self.inputs)
 
 
 class Plan(Message):

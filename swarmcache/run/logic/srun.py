@@ -56,7 +56,7 @@ class UnknownOption(ValueError):
     """It is unclear whether this option takes the next word."""
 
 
-class Option(NamedTuple):
+class SrunOption(NamedTuple):
     """An option of srun: its full name with the dashes, and its words as they were given."""
 
     name: str
@@ -71,10 +71,10 @@ class Option(NamedTuple):
 class Component(NamedTuple):
     """The arguments of srun up to a SEPARATOR. A ``--`` counts as the last option."""
 
-    options: list[Option]
+    options: list[SrunOption]
     command: list[str]
 
-    def last_option(self, name: str) -> Option | None:
+    def last_option(self, name: str) -> SrunOption | None:
         """The occurrence of an option that takes effect."""
         return next((option for option in reversed(self.options) if option.name == name), None)
 
@@ -97,7 +97,7 @@ class Component(NamedTuple):
         name = "--container-mounts"
         given = self.last_option(name)
         if given:
-            extended = Option(name, [*given.words[:-1], f"{given.words[-1]},{mounts}"])
+            extended = SrunOption(name, [*given.words[:-1], f"{given.words[-1]},{mounts}"])
             options = [extended if option is given else option for option in self.options]
             return Component(options, self.command)
 
@@ -106,7 +106,7 @@ class Component(NamedTuple):
             mounts = f"{from_variable},{mounts}"
         options = list(self.options)
         position = -1 if self.last_option("--") else len(options)
-        options.insert(position, Option(name, [f"{name}={mounts}"]))
+        options.insert(position, SrunOption(name, [f"{name}={mounts}"]))
         return Component(options, self.command)
 
     def _settings(self, environ: Mapping[str, str]) -> set[str]:
@@ -137,24 +137,24 @@ def unparse(components: Sequence[Component]) -> list[str]:
 
 
 def _parse_component(words: list[str]) -> Component:
-    options: list[Option] = []
+    options: list[SrunOption] = []
     while words and words[0].startswith("-"):
         if words[0] == "--":
-            return Component([*options, Option("--", ["--"])], words[1:])
+            return Component([*options, SrunOption("--", ["--"])], words[1:])
         option = _long_option(words) if words[0].startswith("--") else _short_options(words)
         options.append(option)
         words = words[len(option.words) :]
     return Component(options, words)
 
 
-def _long_option(words: list[str]) -> Option:
+def _long_option(words: list[str]) -> SrunOption:
     typed, equals, _ = words[0].removeprefix("--").partition("=")
     name = _full_name(typed)
     if equals:
-        return Option(f"--{name or typed}", words[:1])
+        return SrunOption(f"--{name or typed}", words[:1])
     if name is None:
         raise UnknownOption(words[0])
-    return Option(f"--{name}", words[:2] if _TAKES_VALUE[name] else words[:1])
+    return SrunOption(f"--{name}", words[:2] if _TAKES_VALUE[name] else words[:1])
 
 
 def _full_name(typed: str) -> str | None:
@@ -167,10 +167,10 @@ def _full_name(typed: str) -> str | None:
     return matches.pop() if len(matches) == 1 else None
 
 
-def _short_options(words: list[str]) -> Option:
+def _short_options(words: list[str]) -> SrunOption:
     """A group such as ``-lc 4``, in which only the last letter can have a value."""
     after_flags = words[0][1:].lstrip(_FLAG_LETTERS)
     if after_flags and after_flags[0] not in _LETTERS_WITH_OPTIONAL_VALUE + _LETTERS_WITH_VALUE:
         raise UnknownOption(words[0])
     takes_next = len(after_flags) == 1 and after_flags in _LETTERS_WITH_VALUE
-    return Option(words[0], words[:2] if takes_next else words[:1])
+    return SrunOption(words[0], words[:2] if takes_next else words[:1])

@@ -19,7 +19,7 @@ from random import Random
 
 from msgspec import Struct
 
-from swarmcache.run.logic.protocol import Input, Kind, Link, Mount
+from swarmcache.run.logic.protocol import Input, InputKind, Link, Mount
 from swarmcache.run.logic.retries import pauses_s
 from swarmcache.values.paths import with_ancestors
 
@@ -52,7 +52,7 @@ class Dropped(Struct):
     points: Collection[bytes]
 
 
-class Released(Struct):
+class AboutToWrite(Struct):
     """The job is about to write the originals at these points, which need not be mounted yet."""
 
     points: Collection[bytes]
@@ -108,7 +108,7 @@ class Abandon(Struct):
         return self.cause is Loss.REMOVED
 
 
-Event = Added | CacheLost | Dropped | Released | MountsListed | Remounted | TimePassed
+Event = Added | CacheLost | Dropped | AboutToWrite | MountsListed | Remounted | TimePassed
 Effect = Inspect | Remount | Uncover | Abandon
 
 
@@ -118,7 +118,7 @@ def returns_to_original(linked: Input, cause: Loss, *, is_endangered: bool) -> b
     ``is_endangered``: the job takes the path for a copy, and could write to the original. A job
     that removes its cache is probably cleaning up, and may go on with ``rm -r "$DATA"``.
     """
-    return not (is_endangered or (cause is Loss.REMOVED and linked.kind is Kind.DATA))
+    return not (is_endangered or (cause is Loss.REMOVED and linked.kind is InputKind.DATA))
 
 
 class Watch:
@@ -141,7 +141,7 @@ class Watch:
             case Added():
                 self._add(event.switches)
                 return self._uncover_released()
-            case Released():
+            case AboutToWrite():
                 self.released.update(event.points)
                 return self._uncover_released()
             case Dropped():

@@ -42,7 +42,7 @@ _DUPLICATES_DIRECTORY = b".swarmcache-duplicates"
 _READ_BY_ALL = 0o444
 
 
-class Outcome(msgspec.Struct):
+class MountResults(msgspec.Struct):
     """What has become of the mounts. One that was not worth making is in no list."""
 
     mounted: list[Mount] = []  # with their real paths and the status of their originals
@@ -71,9 +71,9 @@ class Mounter:
         self._whole_points: set[bytes] = set()
         self._read_only_views: dict[bytes, bytes] = {}  # by disk
         self._first_names: dict[bytes, bytes] = {}  # by real path; links give a file several names
-        self._outcome = Outcome()
+        self._outcome = MountResults()
 
-    def mount(self, mounts: Sequence[Mount], anchors: Collection[bytes] = ()) -> Outcome:
+    def mount(self, mounts: Sequence[Mount], anchors: Collection[bytes] = ()) -> MountResults:
         """Make the mounts in a child process, so other threads must be idle. Raises OSError."""
 
         def inside() -> bytes:
@@ -83,7 +83,7 @@ class Mounter:
         reply = self._namespace.call_inside(inside)
         if not reply:  # the child was killed
             raise OSError(errno.EINTR, os.strerror(errno.EINTR))
-        outcome = msgspec.msgpack.decode(reply, type=Outcome)
+        outcome = msgspec.msgpack.decode(reply, type=MountResults)
         _give_groups(mounts, outcome.mounted)
         return outcome
 
@@ -94,7 +94,7 @@ class Mounter:
             parallel_map(_mount_onto_itself, level)
             send(Serving())
 
-    def _mount_all(self, mounts: Sequence[Mount]) -> Outcome:
+    def _mount_all(self, mounts: Sequence[Mount]) -> MountResults:
         files = [mount for mount in mounts if not mount.is_whole]
         wholes = [mount for mount in mounts if mount.is_whole]
         self._whole_points = {mount.point for mount in wholes}

@@ -20,7 +20,7 @@ from swarmcache.directories.logic.layout import Layout, is_among_packages, is_in
 from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.snapshot import Kind
 from swarmcache.run.logic.hub_records import closed_among, is_store, repository_of
-from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide
+from swarmcache.run.logic.mount_policy import Candidate, Project, Treatment, decide
 from swarmcache.run.logic.mounts import (
     BUDGET,
     MOUNTS_MAX,
@@ -118,7 +118,7 @@ class Table:
         """Plan the mount of one file, unless the policy or a noexec disk forbids it."""
         mount = file_mount(path, copy)
         candidate = Candidate(path, is_empty_file=not mount.size_bytes)
-        if decide(candidate, Layout(), Project()) is not Verdict.COPY:
+        if decide(candidate, Layout(), Project()) is not Treatment.COPY:
             return
 
         if is_noexec(copy) and needs_exec(copy):

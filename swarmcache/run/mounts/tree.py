@@ -24,7 +24,13 @@ from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.snapshot import Entry, Kind, decode_segment, orders_in, valid_segments
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.hub_records import is_store, repository_of
-from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
+from swarmcache.run.logic.mount_policy import (
+    Candidate,
+    Project,
+    Treatment,
+    decide,
+    exceptional_among,
+)
 from swarmcache.run.logic.mounts import SHARD_MIN_BYTES, Directory
 from swarmcache.run.logic.protocol import Mount
 from swarmcache.run.mounts.copy_check import Listing, is_noexec, list_copy, needs_exec
@@ -156,7 +162,9 @@ class Tree:
 
     def judge(self, project: Project) -> None:
         """Fill ``top`` with what may be mounted."""
-        self.top.one_mount = decide(Candidate(self.root), self.layout, project) is Verdict.ONE_MOUNT
+        self.top.one_mount = (
+            decide(Candidate(self.root), self.layout, project) is Treatment.ONE_MOUNT
+        )
 
         for parent, entries in self._siblings():
             name_start = len(parent.path) - len(self.root)
@@ -218,7 +226,10 @@ class Tree:
         apart |= self._job.exclusions.excluded_among(self.root, paths)
         if apart:
             files = [entry for entry in files if start + entry.name not in apart]
-        if not files or self._verdict(start + files[0].name, files[0], project) is not Verdict.COPY:
+        if (
+            not files
+            or self._verdict(start + files[0].name, files[0], project) is not Treatment.COPY
+        ):
             return entries
 
         parent.files += len(files)
@@ -230,26 +241,26 @@ class Tree:
     def _add(self, parent: Directory, path: bytes, entry: Entry, project: Project) -> None:
         """Judge one entry, and record what follows for its parent directory."""
         verdict = self._verdict(path, entry, project)
-        if verdict is Verdict.RECENT_WORK:  # the job must be able to replace it
+        if verdict is Treatment.RECENT_WORK:  # the job must be able to replace it
             parent.blocked = True
 
         # A container's root can have no mount inside, and its links must not resolve on the host.
-        if self.layout.container_roots and (verdict is Verdict.ORIGINAL or entry.source):
+        if self.layout.container_roots and (verdict is Treatment.ORIGINAL or entry.source):
             self._protect_container_root(parent, entry, verdict)
 
         if entry.kind is Kind.ORIGINAL:  # under a mount, this link would lead to itself
             parent.blocked = True
-            self.left_out_count += verdict is Verdict.ORIGINAL
+            self.left_out_count += verdict is Treatment.ORIGINAL
         elif entry.kind is Kind.SYMLINK:  # its target has a verdict of its own
             parent.has_links = True
-        elif entry.kind is Kind.DIRECTORY and verdict is not Verdict.ORIGINAL:
+        elif entry.kind is Kind.DIRECTORY and verdict is not Treatment.ORIGINAL:
             directory = Directory(path, has_own_budget=path in project.named)
-            directory.one_mount = verdict is Verdict.ONE_MOUNT
+            directory.one_mount = verdict is Treatment.ONE_MOUNT
             parent.children.append(directory)
             self._directories[path] = directory
             if entry.source:
                 self._real_paths[path] = entry.source
-        elif verdict is Verdict.COPY:
+        elif verdict is Treatment.COPY:
             parent.files += 1
         else:
             self._originals.add(path)
@@ -264,7 +275,7 @@ class Tree:
             return False
         return not is_in_any(path, project.recent_work) or is_in_any(path, project.named)
 
-    def _verdict(self, path: bytes, entry: Entry, project: Project) -> Verdict:
+    def _verdict(self, path: bytes, entry: Entry, project: Project) -> Treatment:
         is_file = entry.kind in _FILE_KINDS
         is_excluded = self._job.exclusions.excludes(self.root, entry.name, entry.source)
         if is_excluded and not self._job.exclusions.is_log(entry.source or path):
@@ -273,16 +284,16 @@ class Tree:
         candidate = Candidate(path, is_file and not entry.size_bytes, is_excluded)
         verdict = decide(candidate, self.layout, project)
 
-        if self._is_noexec and verdict is Verdict.COPY and needs_exec(self.copy_of(path)):
+        if self._is_noexec and verdict is Treatment.COPY and needs_exec(self.copy_of(path)):
             self.noexec_programs.add(path)
-            return Verdict.ORIGINAL
+            return Treatment.ORIGINAL
         return verdict
 
-    def _protect_container_root(self, parent: Directory, entry: Entry, verdict: Verdict) -> None:
+    def _protect_container_root(self, parent: Directory, entry: Entry, verdict: Treatment) -> None:
         """In a container's root, block ``parent`` if the entry is an original or leads out."""
         for root in self.layout.container_roots.intersection(with_ancestors(parent.path)):
             real_root = self._real_paths.get(root, root)
-            if verdict is Verdict.ORIGINAL or not is_within(entry.source, real_root):
+            if verdict is Treatment.ORIGINAL or not is_within(entry.source, real_root):
                 parent.blocked = True
 
     def _check_copy(self, directory: Directory, links: set[bytes]) -> None:

@@ -21,7 +21,7 @@ from swarmcache.engine.client.threads import side_by_side
 from swarmcache.errors import SwarmcacheError
 from swarmcache.run.inotify import HEAD, IN_OPEN, OVERFLOW, Inotify, heads_of, open_event, watch_of
 from swarmcache.run.logic.observations import InputUse, bitmap_of
-from swarmcache.run.logic.protocol import Cached, Fetch, Kind, Mount
+from swarmcache.run.logic.protocol import Cached, Fetch, InputKind, Mount
 from swarmcache.run.watch.journal import Journal
 from swarmcache.system.copies import user_directory_of
 from swarmcache.values.locations import EXTRACTIONS_ROOT
@@ -52,7 +52,9 @@ class Copies:
         self._heads: set[bytes] = set()  # of the events that have occurred
         self._unwatched: set[int] = set()
 
-        members = [_members_of(it.path) if it.kind is Kind.MOUNT else [] for it in self._inputs]
+        members = [
+            _members_of(it.path) if it.kind is InputKind.MOUNT else [] for it in self._inputs
+        ]
         paths = [given.path for given in self._inputs]
         real_paths, missing = _resolve(order, {*paths, *chain(*members)})
         self.input_paths = [real_paths[path] for path in paths]
@@ -96,7 +98,7 @@ class Copies:
     def _add_copy(self, copy: Cached) -> Iterator[int]:
         """List a linked copy and yield its input's index. Mounts come from the journal."""
         disk = user_directory_of(os.path.dirname(behind_view(copy.path)))
-        if disk and self._inputs[copy.index].kind is not Kind.MOUNT:
+        if disk and self._inputs[copy.index].kind is not InputKind.MOUNT:
             self._list(copy.index, os.path.realpath(copy.path), disk)
             yield copy.index
 
@@ -159,7 +161,7 @@ class Copies:
         """Whether any file has been opened in the copy of a mounted input."""
         opened = self._watches_with_opens()
         return any(
-            given.kind is Kind.MOUNT and not opened.isdisjoint(inventory.watches)
+            given.kind is InputKind.MOUNT and not opened.isdisjoint(inventory.watches)
             for given, inventory in zip(self._inputs, self._inventories, strict=True)
         )
 

@@ -23,7 +23,7 @@ from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.deliveries import Call, Manner, Write
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic import watch
-from swarmcache.run.logic.deliveries import Original, Refusal, Verdict, judge
+from swarmcache.run.logic.deliveries import Original, Refusal, WriteFate, judge
 from swarmcache.run.logic.protocol import Undelivered
 from swarmcache.run.logic.release_rounds import ROUND_MAX_S
 from swarmcache.run.mounts.namespace import Namespace
@@ -187,7 +187,7 @@ class Deliveries:
         for write, verdict in zip(writes, side_by_side(self._judge, writes), strict=True):
             if isinstance(verdict, Refusal):
                 caller.refused.append(_Refused(write, verdict, self._saved_names.of(write)))
-            elif verdict is Verdict.RELEASE:
+            elif verdict is WriteFate.RELEASE:
                 points.append(write.destination)
 
         self._release(points, newly_kept)
@@ -206,7 +206,7 @@ class Deliveries:
         is_released = write.destination in self._state.released
         return not is_released or write.manner is Manner.WITH_DIRECTORY
 
-    def _judge(self, write: Write) -> Verdict | Refusal:
+    def _judge(self, write: Write) -> WriteFate | Refusal:
         path = write.destination
         is_kept = not self._kept.isdisjoint(with_ancestors(path))
         return judge(write.manner, self._state.mounts.get(path), _examine(path), is_kept=is_kept)
@@ -218,7 +218,7 @@ class Deliveries:
                 add_released(self._namespace.directory, new)
             mounts = self._state.mounts
             self._copies |= {point: mounts[point].copy for point in new if point in mounts}
-            self._notify(watch.Released(new))
+            self._notify(watch.AboutToWrite(new))
 
     def _let_begin(self, keys: Collection[str]) -> None:
         for key in keys:

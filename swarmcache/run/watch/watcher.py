@@ -26,7 +26,7 @@ import msgspec
 
 from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run.logic import name_watch, watch
-from swarmcache.run.logic.name_watch import Compared, Cover, Examined, Stamp
+from swarmcache.run.logic.name_watch import Compared, Cover, ParentsExamined, Stamp
 from swarmcache.run.logic.protocol import CacheRemoved, Fetch, Link, Mount, WatcherOrder
 from swarmcache.run.mounts import namespace
 from swarmcache.run.mounts.mounter import Mounter, unmount_emptied
@@ -274,7 +274,7 @@ class Watcher:
             links.point_at_copy(directory, inputs, targets, link.index, ends_in_link=ends_in_link)
 
 
-def _examine_parents(parents: Iterable[bytes]) -> Examined:
+def _examine_parents(parents: Iterable[bytes]) -> ParentsExamined:
     """Get the stamp of each directory.
 
     The calls need not overlap: the kernel usually has the answers, and no job waits for them.
@@ -288,7 +288,7 @@ def _examine_parents(parents: Iterable[bytes]) -> Examined:
             stamps[parent] = (_NO_INODE, 0, 0)
         except OSError:
             continue
-    return Examined(stamps)
+    return ParentsExamined(stamps)
 
 
 class _CoveredInodes:

@@ -36,7 +36,7 @@ _CLIENT_INODES = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class Mount:
+class MountEntry:
     """One line of /proc/self/mountinfo.
 
     ``source`` is safe to send to the tracker. ``uid`` is the owner of a FUSE mount, otherwise 0.
@@ -94,14 +94,14 @@ class MountTable:
         """Close the kernel's file."""
         self._file.close()
 
-    def current(self) -> dict[bytes, Mount]:
+    def current(self) -> dict[bytes, MountEntry]:
         """The mounts as they are now, by mount point. Safe to call from many threads."""
         with self._lock:
             if self._poll.poll(0):
                 self._mounts = self._read()
             return self._mounts
 
-    def _read(self) -> dict[bytes, Mount]:
+    def _read(self) -> dict[bytes, MountEntry]:
         """Parse the table, by mount point. The last mount on a point hides the earlier ones."""
         self._file.seek(0)
         text = self._file.read()
@@ -109,7 +109,7 @@ class MountTable:
         mounts = {}
         for mount_id, _, _, root, point, fs_type, source, options in parse_mountinfo(text):
             uid = _FUSE_USER.search(options) if fs_type.startswith(b"fuse") else None
-            mounts[unescaped(point)] = Mount(
+            mounts[unescaped(point)] = MountEntry(
                 unescaped(point),
                 os.fsdecode(fs_type),
                 unescaped(source).decode(errors="replace")[:SOURCE_NAME_MAX],
@@ -120,7 +120,7 @@ class MountTable:
         return mounts
 
 
-def find_mount(mounts: dict[bytes, Mount], path: bytes) -> Mount:
+def find_mount(mounts: dict[bytes, MountEntry], path: bytes) -> MountEntry:
     """The mount that a real path is on. Whole components count. Raises SourceUnreadable where there
     is none."""
     point = path

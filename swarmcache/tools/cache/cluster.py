@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import typer
 
 from swarmcache.engine.client import threads
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption, real_paths
 from swarmcache.engine.terminal.output import (
@@ -244,7 +244,7 @@ def _nodes(
     socket: Path | None, config_file: Path | None, named: list[str] | None
 ) -> Iterator[Nodes]:
     """The nodes as the daemon knows them or, on a head without one, as the tracker does."""
-    with Client(socket, config_file) as client:
+    with BaseClient(socket, config_file) as client:
         try:
             ask, status = through_daemon(client), client.status()
         except DaemonUnavailable as error:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmcache.engine.wire.local import Outcome
+from swarmcache.engine.wire.local import FileOutcome
 from swarmcache.run.workspace import killed_files
 from swarmcache.run.workspace.places import socket_places
 from swarmcache.run.workspace.walking import walk
@@ -15,13 +15,13 @@ from swarmcache.tools.cache.killed_outcomes import note, removal
 from swarmcache.values.paths import is_within
 
 
-def notes_at(paths: Sequence[bytes]) -> list[Outcome]:
+def notes_at(paths: Sequence[bytes]) -> list[FileOutcome]:
     """A note for each directory at or below these paths."""
     found = (top for top in _directories() if any(is_within(top, path) for path in paths))
     return [note(top, _size_bytes(top)) for top in found]
 
 
-def remove(paths: Sequence[bytes]) -> list[Outcome]:
+def remove(paths: Sequence[bytes]) -> list[FileOutcome]:
     """Remove the directories that have exactly these paths."""
     outcomes = []
     for top in _directories():

@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from swarmcache.engine.client.cache_client import ask
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.names import is_hub_name
 from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption, real_paths
 from swarmcache.engine.terminal.layout import GAP, Screen, shortened
@@ -31,10 +31,10 @@ from swarmcache.engine.wire import json_output
 from swarmcache.engine.wire.local import (
     AboutCache,
     AboutFile,
-    CachedFile,
+    FileListed,
+    FileOutcome,
     Keeper,
     Ls,
-    Outcome,
     Pin,
     Rm,
     Unpin,
@@ -49,7 +49,7 @@ from swarmcache.values.units import rounded_size
 from swarmcache.values.usage import Use
 
 # The sort order "none" has no key: files are printed as they arrive.
-SORT_KEYS: dict[str, Callable[[CachedFile], tuple[float, bytes]]] = {
+SORT_KEYS: dict[str, Callable[[FileListed], tuple[float, bytes]]] = {
     "used": lambda file: (file.idle_s, file.path),
     "age": lambda file: (file.age_s, file.path),
     "size": lambda file: (-file.size_bytes, file.path),
@@ -146,7 +146,7 @@ def ls(
     killed = killed_beside_caches.notes_at(named or [b"/"])
     request = Ls(_without(named, killed), directories)
     with ExitStack() as stack:
-        files: Iterable[CachedFile] = list(replies.files(killed))
+        files: Iterable[FileListed] = list(replies.files(killed))
         try:
             if request.paths or not named:
                 client = stack.enter_context(client_of_cache(socket, config_file))
@@ -202,7 +202,7 @@ def rm(
         raise typer.Exit(_show_outcomes(answers, request, as_json=as_json))
 
 
-def _without(paths: list[bytes], answered: list[Outcome]) -> list[bytes]:
+def _without(paths: list[bytes], answered: list[FileOutcome]) -> list[bytes]:
     done = {outcome.path for outcome in answered}
     return [path for path in paths if path not in done]
 
@@ -272,10 +272,10 @@ def _run(
     request: AboutCache, socket: Path | None, config_file: Path | None, *, as_json: bool
 ) -> None:
 
-    raise typer.Exit(run_request(Client(socket, config_file), request, as_json=as_json))
+    raise typer.Exit(run_request(BaseClient(socket, config_file), request, as_json=as_json))
 
 
-def _print_files(files: Iterable[CachedFile], *, as_json: bool) -> None:
+def _print_files(files: Iterable[FileListed], *, as_json: bool) -> None:
     with printing(), ExitStack() as stack:
         if as_json:
             array = stack.enter_context(JsonArray())
@@ -290,7 +290,7 @@ def _print_files(files: Iterable[CachedFile], *, as_json: bool) -> None:
                 print(table.row(file))
 
 
-def run_request(client: Client, request: AboutCache, *, as_json: bool) -> int:
+def run_request(client: BaseClient, request: AboutCache, *, as_json: bool) -> int:
     """Send a request, report its failures on stderr, and return the exit code."""
     return _show_outcomes(_ask(client, request), request, as_json=as_json)
 
@@ -317,14 +317,14 @@ def _show_outcomes(answers: Iterable[AboutFile], request: AboutCache, *, as_json
     return replies.code
 
 
-def _ask(client: Client, request: AboutCache) -> Iterator[AboutFile]:
+def _ask(client: BaseClient, request: AboutCache) -> Iterator[AboutFile]:
     """The daemon's replies. It knows only paths, and would call any ``hf://`` name not cached."""
     answers = ask(client.connections, request)
     return map(_with_advice, answers)
 
 
 def _with_advice(answer: AboutFile) -> AboutFile:
-    if isinstance(answer, Outcome) and is_hub_name(answer.path):
+    if isinstance(answer, FileOutcome) and is_hub_name(answer.path):
         return msgspec.structs.replace(answer, note=_PATH_EXPECTED)
     return answer
 
@@ -332,24 +332,24 @@ def _with_advice(answer: AboutFile) -> AboutFile:
 class _Replies(ExitStatus):
     """Splits the daemon's replies into results and per-file errors."""
 
-    def note(self, outcome: Outcome) -> None:
+    def note(self, outcome: FileOutcome) -> None:
         """Report an outcome's note, and record a failure."""
         if not outcome.done:
             self.code = EXIT_FAILED
         if outcome.note:
             report(f"{os.fsdecode(outcome.path)!r}: {outcome.note}")
 
-    def outcomes(self, answers: Iterable[AboutFile]) -> Iterator[Outcome]:
+    def outcomes(self, answers: Iterable[AboutFile]) -> Iterator[FileOutcome]:
         """Yield the outcomes, reporting each."""
         for answer in answers:
-            if isinstance(answer, Outcome):
+            if isinstance(answer, FileOutcome):
                 self.note(answer)
                 yield answer
 
-    def files(self, answers: Iterable[AboutFile]) -> Iterator[CachedFile]:
+    def files(self, answers: Iterable[AboutFile]) -> Iterator[FileListed]:
         """Yield the cached files, reporting all other replies."""
         for answer in answers:
-            if isinstance(answer, CachedFile):
+            if isinstance(answer, FileListed):
                 yield answer
             else:
                 self.note(answer)
@@ -358,7 +358,7 @@ class _Replies(ExitStatus):
 # --- JSON ----------------------------------------------------------------------------------------
 
 
-def file_fields(file: CachedFile) -> json_output.CachedFile:
+def file_fields(file: FileListed) -> json_output.CachedFile:
     """Return the JSON object for a cached file."""
     fields: json_output.CachedFile = {
         "path": readable_path(file.path),
@@ -386,7 +386,7 @@ def file_fields(file: CachedFile) -> json_output.CachedFile:
     return fields
 
 
-def outcome_fields(outcome: Outcome) -> json_output.Outcome:
+def outcome_fields(outcome: FileOutcome) -> json_output.Outcome:
     """Return the JSON object for an outcome."""
     fields: json_output.Outcome = {
         "path": readable_path(outcome.path),
@@ -406,7 +406,7 @@ class FileTable:
     ``width`` is the terminal's. With None, all columns and whole paths are shown.
     """
 
-    def __init__(self, first: CachedFile, width: int | None) -> None:
+    def __init__(self, first: FileListed, width: int | None) -> None:
         formats = FORMATS if width is None else TERMINAL_FORMATS
         self._width = width
         self._formats = {name: formats[name] for name in _cells(first)}
@@ -417,7 +417,7 @@ class FileTable:
     def heading(self) -> str:
         return self._heading() + "path"
 
-    def row(self, file: CachedFile) -> str:
+    def row(self, file: FileListed) -> str:
         """The line of one file. ``-`` means no pins, or an unknown replica count."""
         cells, path, kind = _cells(file), shown_path(file.path), _kind_text(file)
         kind += " (outdated)" if file.outdated else ""
@@ -437,7 +437,7 @@ class FileTable:
         return "".join(format(cells[name], spec) + GAP for name, spec in self._formats.items())
 
 
-def _cells(file: CachedFile) -> dict[str, str]:
+def _cells(file: FileListed) -> dict[str, str]:
     elsewhere, users = file.replicas_elsewhere, file.cached_by
     return {
         "size": rounded_size(file.size_bytes),
@@ -459,14 +459,14 @@ def _users_text(names: list[str]) -> str:
     return escape_controls(",".join(names)) or "-"
 
 
-def _kind_text(file: CachedFile) -> str:
+def _kind_text(file: FileListed) -> str:
     """What follows the path of a directory or an unpacked archive; empty for a plain file."""
     if file.files is None:
         return " (unpacked)" if file.unpacked else ""
     return f" (unpacked, {file.files} files)" if file.unpacked else f"/ ({file.files} files)"
 
 
-def _state_text(file: CachedFile) -> str:
+def _state_text(file: FileListed) -> str:
     if not file.verified:
         return "unverified"
     return "in use" if file.in_use else file.reason

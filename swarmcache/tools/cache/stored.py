@@ -24,8 +24,8 @@ from swarmcache.engine.logic.node.events import DownloadRemoved, ReplicaDropped,
 from swarmcache.engine.logic.pin_owners import OWNER_MIN, OWNER_NAME
 from swarmcache.engine.store.cache_listing import Removal
 from swarmcache.engine.store.eviction.remover import postpone_removal
-from swarmcache.engine.store.index.rows import USERS_MAX, Entry
-from swarmcache.engine.wire.local import CachedFile, Keeper, Outcome
+from swarmcache.engine.store.index.rows import USERS_MAX, ListedReplica
+from swarmcache.engine.wire.local import FileListed, FileOutcome, Keeper
 from swarmcache.tools.cache.keepers import keepers_of, reason_of, with_directories
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, VersionId
@@ -37,7 +37,7 @@ FETCHED = "it is being fetched, and was left alone"
 POSTPONED = "a running job has it mounted: it is removed when that job ends, or now with --force"
 GONE = "not cached any more"
 
-Outcomes = AsyncIterator[list[Outcome]]  # one for each file, in pages
+Outcomes = AsyncIterator[list[FileOutcome]]  # one for each file, in pages
 
 IN_USE = "it is in use: its space is freed when it is closed"
 UNVERIFIED = "it awaits a check or a repair, and is not given out until then"
@@ -95,7 +95,7 @@ class Page(Protocol):
 
     def describe(
         self, reader: User, *, whole: bool
-    ) -> AsyncIterator[Sequence[CachedFile | Outcome]]:
+    ) -> AsyncIterator[Sequence[FileListed | FileOutcome]]:
         """The lines of ``ls``. ``whole``: one for a directory, not one for each of its files."""
 
 
@@ -137,7 +137,7 @@ class StoredFile:
 
     context: Context
     verifier: Verifier
-    entry: Entry
+    entry: ListedReplica
     owners: Iterable[User | None]
     mounted: Sequence[MountedCopy]
     is_announced: bool  # the reply for one of those directories has reported the postponement
@@ -172,11 +172,11 @@ class StoredFile:
     async def outcomes(self, refusal: str = "") -> Outcomes:
         yield [self._refused(refusal) if refusal else self._done()]
 
-    def _done(self, note: str = "") -> Outcome:
-        return Outcome(self.entry.replica.path, True, note, self.entry.replica.stamp.size_bytes)
+    def _done(self, note: str = "") -> FileOutcome:
+        return FileOutcome(self.entry.replica.path, True, note, self.entry.replica.stamp.size_bytes)
 
-    def _refused(self, note: str) -> Outcome:
-        return Outcome(self.entry.replica.path, False, note)
+    def _refused(self, note: str) -> FileOutcome:
+        return FileOutcome(self.entry.replica.path, False, note)
 
     async def remove(self, *, even_pinned: bool) -> Outcomes:
         for owner in self.owners:
@@ -188,7 +188,7 @@ class StoredFile:
 
     async def _postpone_for(
         self, owner: User | None, mounted: Sequence[MountedCopy], even_pinned: bool
-    ) -> Outcome:
+    ) -> FileOutcome:
         """Remove the links of the users who have not mounted the file, and the others later."""
         context = self.context
         removal = await context.on_disk(context.cache.removal, self.version_id, owner, even_pinned)
@@ -206,11 +206,11 @@ class StoredFile:
             postpone_removal(copy, replicas=[self.version_id])
         return self._done("" if self.is_announced else POSTPONED)
 
-    async def _refused_for_pins(self, owner: User | None) -> Outcome:
+    async def _refused_for_pins(self, owner: User | None) -> FileOutcome:
         names = await self.context.on_disk(user_names, self.entry.pinned_by)
         return self._refused(pinned_by(names if owner is None else [owner.name]))
 
-    async def _remove_for(self, owner: User | None, even_pinned: bool) -> Outcome:
+    async def _remove_for(self, owner: User | None, even_pinned: bool) -> FileOutcome:
         """Remove one user's link, or (None) all.
 
         If the file itself goes, tell the tracker first.
@@ -241,7 +241,9 @@ class StoredFile:
         else:
             count = ChunkLayout(size_bytes, replica.chunk_size_bytes).chunk_count
             note = f"{corrupt} of {count} chunks were corrupt and will be fetched again"
-            yield [Outcome(replica.path, not corrupt, note if corrupt else "", size_bytes, corrupt)]
+            yield [
+                FileOutcome(replica.path, not corrupt, note if corrupt else "", size_bytes, corrupt)
+            ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,7 +253,7 @@ class FilePage:
     context: Context
     items: Sequence[StoredFile]
 
-    async def describe(self, reader: User, *, whole: bool) -> AsyncIterator[list[CachedFile]]:
+    async def describe(self, reader: User, *, whole: bool) -> AsyncIterator[list[FileListed]]:
         context, entries = self.context, [item.entry for item in self.items]
         version_ids = [item.version_id for item in self.items]
         (holders, _), states, names = await asyncio.gather(
@@ -263,7 +265,7 @@ class FilePage:
         users = await context.on_disk(context.cache.charged, version_ids) if with_users else {}
         now_s = time.time()
         yield [
-            CachedFile(
+            FileListed(
                 path=entry.replica.path,
                 version_id=entry.replica.version_id.hex(),
                 size_bytes=entry.replica.stamp.size_bytes,
@@ -316,7 +318,7 @@ def _is_in_use(stay: Stay) -> bool:
     return bool(stay.reasons & {Reason.IN_USE, Reason.HELD})
 
 
-def _last_used_s(entry: Entry) -> float:
+def _last_used_s(entry: ListedReplica) -> float:
     """The time of last use that ``ls`` shows.
 
     An outdated version is backdated, so that it is evicted first. It was within its users' reach
@@ -380,13 +382,13 @@ class StoredDirectory:
         selected, done = self.selected, not refusal
         if refusal or selected.part:
             note = refusal or f"this applies to all of {os.fsdecode(selected.record.root)!r}"
-            yield [Outcome(selected.path, done, note)]
+            yield [FileOutcome(selected.path, done, note)]
         async for page in self._small_files():
-            yield [Outcome(path, done, "", size_bytes) for path, size_bytes in page.files]
+            yield [FileOutcome(path, done, "", size_bytes) for path, size_bytes in page.files]
 
         large_files = await self.context.on_disk(selected.large_files)
         large = {
-            file.version_id: Outcome(path, done, "", file.size_bytes)
+            file.version_id: FileOutcome(path, done, "", file.size_bytes)
             for path, file in large_files.items()
             if file.version_id not in self.answered
         }
@@ -410,25 +412,27 @@ class StoredDirectory:
             return
         # The names are read first, since the snapshot is removed with the copy.
         async for page in self._small_files():
-            yield [Outcome(path, True, "", size_bytes) for path, size_bytes in page.files]
+            yield [FileOutcome(path, True, "", size_bytes) for path, size_bytes in page.files]
 
         copy = MountedCopy(self.selected.directory.registry, self.selected.cached)
         if copy in self.mounted:
             postpone_removal(copy, parts=[self.selected.part])
-            yield [Outcome(self.selected.path, True, POSTPONED)]
+            yield [FileOutcome(self.selected.path, True, POSTPONED)]
             return
 
         if not await self.context.on_disk(self.selected.remove):
-            yield [Outcome(self.selected.path, False, "it is being fetched again")]
+            yield [FileOutcome(self.selected.path, False, "it is being fetched again")]
         elif _is_in_use(self.stay):
             yield [
-                Outcome(self.selected.path, True, "removed, although a process is still using it")
+                FileOutcome(
+                    self.selected.path, True, "removed, although a process is still using it"
+                )
             ]
 
     async def verify(self) -> Outcomes:
         context, record = self.context, self.selected.record
         if not (record.digest or record.complete):
-            yield [Outcome(self.selected.path, True, "it has no checksums to compare with")]
+            yield [FileOutcome(self.selected.path, True, "it has no checksums to compare with")]
             return
         async for page in self._small_files():
             verdicts = await context.loop.run_in_executor(
@@ -436,21 +440,21 @@ class StoredDirectory:
             )
             yield [self._outcome(path, size, verdicts.get(path)) for path, size in page.files]
 
-    def _outcome(self, path: bytes, size_bytes: int, verdict: Verdict | None) -> Outcome:
+    def _outcome(self, path: bytes, size_bytes: int, verdict: Verdict | None) -> FileOutcome:
         """What ``verify`` says of a small file."""
         if verdict is Verdict.REPLACED:
-            return Outcome(path, True, REPLACED)
+            return FileOutcome(path, True, REPLACED)
         if verdict is Verdict.CORRUPT:
             note = CORRUPT if self.selected.record.digest else CHANGED
-            return Outcome(path, False, note, size_bytes, 1)
-        return Outcome(path, True, "", size_bytes, 0)
+            return FileOutcome(path, False, note, size_bytes, 1)
+        return FileOutcome(path, True, "", size_bytes, 0)
 
     async def describe(
         self, reader: User, *, whole: bool
-    ) -> AsyncIterator[Sequence[CachedFile | Outcome]]:
+    ) -> AsyncIterator[Sequence[FileListed | FileOutcome]]:
         """Yield the lines of ``ls``: one for a ``whole`` directory, or else one per small file."""
         selected, record, now_s = self.selected, self.selected.record, time.time()
-        line = CachedFile(
+        line = FileListed(
             path=record.source or record.root,
             version_id=record.directory_id.hex(),
             size_bytes=record.size_bytes,
@@ -475,7 +479,7 @@ class StoredDirectory:
             yield [line]
             if not record.is_finished:
                 note = "its copy is unfinished, so some of the listed files may be missing"
-                yield [Outcome(selected.path, True, note)]
+                yield [FileOutcome(selected.path, True, note)]
             return
         async for page in self._small_files():
             line.replicas_elsewhere = await self._holders(page.pack_id)
@@ -484,7 +488,7 @@ class StoredDirectory:
         if not selected.part and (unlisted_bytes := selected.unlisted_bytes()) > 0:
             note = f"an unfinished directory takes up to {rounded_size(unlisted_bytes)}"
             note += " ('swarmcache rm' frees it)"
-            yield [Outcome(selected.path, True, note, unlisted_bytes)]
+            yield [FileOutcome(selected.path, True, note, unlisted_bytes)]
 
     async def _holders(self, version_id: VersionId) -> int | None:
         """How many other nodes have a snapshot or pack; None if the tracker is unavailable."""
@@ -494,7 +498,7 @@ class StoredDirectory:
         return None if holders is None else holders[0].count
 
 
-def _file(whole: CachedFile, page: SmallFiles, path: bytes, size_bytes: int) -> CachedFile:
+def _file(whole: FileListed, page: SmallFiles, path: bytes, size_bytes: int) -> FileListed:
     """Derive the ``ls`` line of one small file from the line of its ``whole`` directory."""
     copies = [whole.copies[0] + path[len(whole.path) :]]
     changes = {"path": path, "version_id": page.file_id(path).hex(), "size_bytes": size_bytes}

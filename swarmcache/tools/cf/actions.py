@@ -9,7 +9,7 @@ from pathlib import Path
 
 from swarmcache.engine.client.answers import Answer, Progress
 from swarmcache.engine.client.bundles import NoBundle
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.client.local_socket import reason_of
 from swarmcache.engine.client.names import may_be_bundle
@@ -41,7 +41,7 @@ from swarmcache.writeback.copy import CopyOutcome, CopyProgress, copy_files
 
 
 def show_locations(
-    client: Client, asked: Sequence[bytes], limit: int | None, bundle: bool | None
+    client: BaseClient, asked: Sequence[bytes], limit: int | None, bundle: bool | None
 ) -> int:
     """Print ``HOST:PATH:SIZE`` for every verified copy. Return 1 if the list may be incomplete.
 
@@ -110,7 +110,7 @@ def _show_replicas(file: FileLocations) -> bool:
 
 
 def copy(
-    client: Client,
+    client: BaseClient,
     source: bytes,
     destination: bytes,
     *,
@@ -180,7 +180,9 @@ class _WaitLog:
 # --- bundles -------------------------------------------------------------------------------------
 
 
-def get_bundle(client: Client, real_path: bytes, *, bundle: bool | None, conjunct: bool) -> Answer:
+def get_bundle(
+    client: BaseClient, real_path: bytes, *, bundle: bool | None, conjunct: bool
+) -> Answer:
     """Cache a bundle's members, or a plain file named like a bundle, and log each result."""
     logs: dict[str, TransferLog] = {}
 
@@ -209,7 +211,7 @@ def get_bundle(client: Client, real_path: bytes, *, bundle: bool | None, conjunc
 # --- -d ------------------------------------------------------------------------------------------
 
 
-def show_destination(client: Client, asked: bytes, config: CfConfig) -> int:
+def show_destination(client: BaseClient, asked: bytes, config: CfConfig) -> int:
     """Print a local path for an output file that ``-cp`` will later copy back.
 
     The path is the file's real path below a separate directory for outputs. Among the cached
@@ -228,7 +230,7 @@ def show_destination(client: Client, asked: bytes, config: CfConfig) -> int:
     return 0
 
 
-def _output_path(client: Client, real_path: bytes, config: CfConfig) -> bytes:
+def _output_path(client: BaseClient, real_path: bytes, config: CfConfig) -> bytes:
     """Return the local path for an output file, after creating its parent directories.
 
     Raises OSError, ValueError, SwarmcacheError.

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.client.local_socket import connect
 from swarmcache.engine.client.names import may_be_bundle
@@ -103,7 +103,7 @@ def _run(arguments: Arguments) -> int:
     for warning in config.warnings:
         print_stderr(warning)
     names = [os.fsencode(name) for name in arguments.names]
-    with Client() as client:
+    with BaseClient() as client:
         if arguments.mode == GET:
             return get_file(client, names[0], arguments, config)
         from swarmcache.tools.cf import actions as cf_actions
@@ -133,7 +133,7 @@ def _bundle_choice(arguments: Arguments, config: CfConfig) -> bool | None:
     return False if arguments.bundle is None and config.ignore_bundle else arguments.bundle
 
 
-def get_file(client: Client, asked: bytes, arguments: Arguments, config: CfConfig) -> int:
+def get_file(client: BaseClient, asked: bytes, arguments: Arguments, config: CfConfig) -> int:
     """Print the path of a file's copy, or its real path if it cannot be cached. Raises OSError."""
     real_path = real_path_of(asked)
     shown = os.fsdecode(real_path)
@@ -151,7 +151,7 @@ def get_file(client: Client, asked: bytes, arguments: Arguments, config: CfConfi
     return 0 if answer.cached else not_cached_code()
 
 
-def _get(client: Client, real_path: bytes, bundle: bool | None, conjunct: bool) -> Answer:
+def _get(client: BaseClient, real_path: bytes, bundle: bool | None, conjunct: bool) -> Answer:
     if may_be_bundle(real_path, bundle):
         from swarmcache.tools.cf.actions import get_bundle
 

@@ -32,7 +32,7 @@ from rich.table import Table
 
 import swarmcache
 from swarmcache.engine.client import cache_client
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.wire.local import Rm
 from swarmcache.errors import RemoteError, SwarmcacheError
 from swarmcache.tools.demo.processes import DemoFailed, Interrupted, Program, Signals
@@ -124,7 +124,7 @@ class Demo:
         self._environment = _environment()
         self._servers: list[Program] = []
         self._gets: list[Program] = []
-        self._clients: list[Client] = []
+        self._clients: list[BaseClient] = []
         self._node_names: dict[str, str] = {}  # by address
 
     def run(self) -> None:
@@ -190,7 +190,7 @@ class Demo:
             places = ["--cache-dir", str(cache), "--socket", str(socket)]
             daemon = ["daemon", *common, "--listen", "127.0.0.1:0", "--tracker", address, *places]
             self._start(f"node {number}", daemon)
-            self._clients.append(Client(bytes(socket)))
+            self._clients.append(BaseClient(bytes(socket)))
         for server in self._servers[1:]:
             self._node_names[server.wait_until_ready()] = server.name
 
@@ -337,7 +337,7 @@ def _environment() -> dict[str, str]:
     return kept
 
 
-def _status_of(client: Client) -> dict[str, Any]:
+def _status_of(client: BaseClient) -> dict[str, Any]:
     """Return a daemon's node status, or {} if it is unreachable, which its get will report."""
     try:
         node: dict[str, Any] = client.status()["node"]
@@ -440,7 +440,7 @@ def write_random(file: Path, size_bytes: int) -> str:
 
 def _job(socket: Path, file: Path) -> None:
     time.sleep(random.uniform(0, START_SPREAD_S))
-    with Client(socket) as client:
+    with BaseClient(socket) as client:
         client.get(file)
 
 
@@ -448,6 +448,6 @@ def _remove_with_copies(files: Sequence[Path], sockets: Sequence[Path]) -> None:
     """Remove the files and their copies. A node that the user has killed is skipped."""
     for file in files:
         for socket in sockets:
-            with suppress(SwarmcacheError), Client(socket) as client:
+            with suppress(SwarmcacheError), BaseClient(socket) as client:
                 list(cache_client.ask(client.connections, Rm(paths=[bytes(file)])))
         file.unlink()

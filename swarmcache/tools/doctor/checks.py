@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.local_socket import USE_RUN
 from swarmcache.engine.config import Config
 from swarmcache.engine.config.listing import differences
@@ -41,7 +41,7 @@ from swarmcache.errors import (
 from swarmcache.run.logic.protocol import NCCL_VARIABLE
 from swarmcache.run.mounts import namespace
 from swarmcache.run.workspace import places
-from swarmcache.system.files.mount_table import Mount, MountTable
+from swarmcache.system.files.mount_table import MountEntry, MountTable
 from swarmcache.system.service.process_setup import lack_of_address_space
 from swarmcache.tools.doctor.cache_checks import check_directories, socket_owner
 from swarmcache.tools.doctor.cluster_checks import (
@@ -91,7 +91,7 @@ REMOUNT = (
 def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     """Run all checks. Problems are returned in the report, not raised."""
     report = Report()
-    client = Client(socket_path, config_file)
+    client = BaseClient(socket_path, config_file)
     try:
         loaded = load_with_origins({"daemon.socket": socket_path}, os.environ, config_file)
     except ConfigError as error:
@@ -157,7 +157,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     return report
 
 
-def _check_node(config: Config, client: Client, status: Document) -> Found:
+def _check_node(config: Config, client: BaseClient, status: Document) -> Found:
     """The checks of a running daemon that any user can make."""
     yield from check_daemon(config, status)
     yield from check_mounts(config, status)
@@ -323,7 +323,7 @@ def _check_hung_nodes(cluster: Cluster, own: str = "") -> Found:
             yield Finding(what, name_list(nodes), REMOUNT)
 
 
-def _mounts_of(config: Config, file_servers: Collection[str]) -> list[Mount]:
+def _mounts_of(config: Config, file_servers: Collection[str]) -> list[MountEntry]:
     """This node's network mounts of these file servers. Other mounts do not concern swarmcache."""
     with closing(MountTable()) as table:
         mounts = [mount for mount in table.current().values() if mount.remote]
@@ -335,12 +335,12 @@ def _mounts_of(config: Config, file_servers: Collection[str]) -> list[Mount]:
     ][:PROBES_MAX]
 
 
-def _silent(mounts: Iterable[Mount]) -> list[Mount]:
+def _silent(mounts: Iterable[MountEntry]) -> list[MountEntry]:
     """The mounts on which ``statfs``, which no client caches, does not return in time.
 
     Each probe is a process, since a thread that waits for FUSE would keep this one from exiting.
     """
-    probes: dict[Mount, subprocess.Popen[bytes]] = {}
+    probes: dict[MountEntry, subprocess.Popen[bytes]] = {}
     for mount in mounts:
         with suppress(OSError):  # no ``stat`` or no process: nothing is known then
             probes[mount] = subprocess.Popen(

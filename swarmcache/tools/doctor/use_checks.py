@@ -10,9 +10,9 @@ from contextlib import suppress
 from swarmcache.directories.records.claims import has_original
 from swarmcache.engine.client import threads
 from swarmcache.engine.client.cache_client import ask
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.daemon.upkeep import shortages
-from swarmcache.engine.wire.local import CachedFile, Ls
+from swarmcache.engine.wire.local import FileListed, Ls
 from swarmcache.engine.wire.status import Cluster, ConnectedNode, Node
 from swarmcache.errors import ReasonCode, SwarmcacheError
 from swarmcache.tools.doctor.findings import Caution, Found, Note, name_list
@@ -101,13 +101,13 @@ def _what_stays(usages: list[Mapping[str, int]]) -> str:
     return f"; in those caches {text}" if text else ""
 
 
-def check_pins(client: Client, node: Node) -> Found:
+def check_pins(client: BaseClient, node: Node) -> Found:
     """Warn of the pinned copies that this user may list, and whose originals are gone."""
     if not node.get("usage", {}).get(Use.PINNED):
         return
     try:
         answers = ask(client.connections, Ls(directories=True, only_pinned=True))
-        pinned = [each for each in answers if isinstance(each, CachedFile)]
+        pinned = [each for each in answers if isinstance(each, FileListed)]
         paths = [each.path for each in pinned if has_original(each.path)]
         gone = threads.call(lambda _: set(filter(_is_gone, paths)), paths, ORIGINALS_MAX_S)
     except threads.TimedOut:

@@ -24,7 +24,7 @@ from swarmcache.api import Client
 from swarmcache.engine.client.batches import LOOK_AHEAD_MAX
 from swarmcache.engine.client.threads import (
     CLEANUP_S,
-    Call,
+    CallState,
     TimedOut,
     call,
     check_cancelled,
@@ -167,7 +167,7 @@ def map_steps(
         check_cancelled()
         return step(item)
 
-    whole = Call(supervises=True)
+    whole = CallState(supervises=True)
     (results,) = whole.results(
         lambda _: (side_by_side(run_step, items, calls_max),), None, None, CLEANUP_S
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmcache.engine.wire import status as doc
-from swarmcache.membership.logic.gossip.members import Member
+from swarmcache.membership.logic.gossip.members import MemberRecord
 from swarmcache.membership.logic.gossip.records import DiskHealth, MemberState
 from swarmcache.tools.logic.placement import KnownNode
 
@@ -17,7 +17,7 @@ _STATE_TROUBLES = {
 }
 
 
-def member_fields(members: Iterable[Member], now_s: float) -> list[doc.Member]:
+def member_fields(members: Iterable[MemberRecord], now_s: float) -> list[doc.Member]:
     """The ``status`` rows of all members with a known address, sorted by address."""
     found: list[doc.Member] = []
     for member in members:
@@ -47,7 +47,7 @@ def member_fields(members: Iterable[Member], now_s: float) -> list[doc.Member]:
     return sorted(found, key=lambda each: each["node"])
 
 
-def known_nodes(members: Iterable[Member]) -> list[KnownNode]:
+def known_nodes(members: Iterable[MemberRecord]) -> list[KnownNode]:
     """The members as candidates for placement. Free space is unknown until a disk is measured."""
     found = []
     for member in members:

@@ -9,7 +9,7 @@ from itertools import count, repeat
 
 from swarmcache.engine.logic.node.session import HEARTBEAT_IDLE_S
 from swarmcache.engine.logic.tracker.nodes import Node
-from swarmcache.engine.logic.tracker.torrent_record import Torrent
+from swarmcache.engine.logic.tracker.torrent_record import TorrentRecord
 from swarmcache.engine.logic.tracker.view import TrackerView, has_gap, public_names
 from swarmcache.engine.wire.status import SitePath
 from swarmcache.tools.logic.document import (
@@ -217,11 +217,11 @@ class Transfers:
         return sorted(transfers, key=lambda transfer: transfer.number)
 
 
-def _volume_bytes(torrent: Torrent) -> int:
+def _volume_bytes(torrent: TorrentRecord) -> int:
     return torrent.layout.size_bytes * len(torrent.members)
 
 
-def _transfer_row(number: int, torrent: Torrent, view: TrackerView) -> Transfer:
+def _transfer_row(number: int, torrent: TorrentRecord, view: TrackerView) -> Transfer:
     nodes, version_id = view.nodes, torrent.version_id
     reported = (
         100 if member.complete else nodes[name].percent_of(version_id)
@@ -241,7 +241,7 @@ def _transfer_row(number: int, torrent: Torrent, view: TrackerView) -> Transfer:
     )
 
 
-def _waits_for_slot(torrent: Torrent, view: TrackerView) -> bool:
+def _waits_for_slot(torrent: TorrentRecord, view: TrackerView) -> bool:
     """Whether it needs a slot, and other transfers hold them all."""
     if not torrent.needs_slot:
         return False

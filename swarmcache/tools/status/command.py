@@ -13,7 +13,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption
 from swarmcache.engine.terminal.layout import ERROR, Line, Screen, paragraph
 from swarmcache.engine.terminal.output import DAY_S, printing
@@ -126,7 +126,7 @@ class View:
 
     def query(self) -> dict[str, Any]:
         """Return what ``--json`` prints. Raises RemoteError."""
-        with Client(self.socket, self.config_file) as client:
+        with BaseClient(self.socket, self.config_file) as client:
             ask: Ask | None = through_daemon(client)
             try:
                 answer = client.connections.status(measure=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from swarmcache.directories.daemon.directory_downloads import DirectoryDownload
+from swarmcache.directories.daemon.directory_downloads import ActiveRequest
 from swarmcache.disk import together
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.ipc import LocalConnection, is_admin
@@ -174,7 +174,7 @@ class StatusHandler:
         return [self._directory_download(each, owner) for each in running]
 
     def _directory_download(
-        self, directory: DirectoryDownload, owner: str | None
+        self, directory: ActiveRequest, owner: str | None
     ) -> doc.DirectoryDownload:
         """Sum up a directory's progress: its packs, and its finished and running large files."""
         state, packs, arrived = self._context.state, directory.request.progress, directory.arrived

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from swarmcache.engine.client import cache_client, threads
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.wire import json_output
 from swarmcache.engine.wire.control import AdminQuery, ReportUsage, UsageReported
 from swarmcache.engine.wire.local import (
@@ -31,7 +31,7 @@ NodeReply = NodePage | NodeSilent
 Ask = Callable[[list[str], AdminQuery, Callable[[NodeReply], None]], None]
 
 
-def through_daemon(client: Client) -> Ask:
+def through_daemon(client: BaseClient) -> Ask:
     def ask(nodes: list[str], query: AdminQuery, on_reply: Callable[[NodeReply], None]) -> None:
         for asked in batches(nodes, NODES_MAX):
             request = encode_request(AskNodes(asked, query))

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.options import ConfigOption, SocketOption
 
 app = typer.Typer()
@@ -55,7 +55,7 @@ def submit(
     from swarmcache.errors import UsageError
     from swarmcache.tools.submit.submit import run_submit
 
-    client = Client(socket, config_file)
+    client = BaseClient(socket, config_file)
     try:
         code = run_submit(
             command, client=client, wait=wait_for_best, prefetch=prefetch, dry_run=dry_run

@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import chain, compress
 from pathlib import Path
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.threads import call, side_by_side
 from swarmcache.engine.terminal.output import printing
 from swarmcache.errors import SwarmcacheError, UsageError
@@ -54,7 +54,7 @@ RequestsOfTasks = dict[int | None, list[Request]]  # by task id; None if the job
 
 
 def run_submit(
-    words: list[str], *, client: Client, wait: bool, prefetch: bool, dry_run: bool
+    words: list[str], *, client: BaseClient, wait: bool, prefetch: bool, dry_run: bool
 ) -> int:
     """Submit a job and return the exit code of the command ``words``.
 
@@ -163,7 +163,7 @@ def _files_by_request(wanted: RequestsOfTasks) -> dict[Request, list[bytes]]:
     return {request: files for request, files in expanded.items() if files}
 
 
-def _rank(scheduler: Scheduler, client: Client, wanted: RequestsOfTasks) -> Rankings:
+def _rank(scheduler: Scheduler, client: BaseClient, wanted: RequestsOfTasks) -> Rankings:
     """Rank nodes by their cached bytes. Raises NoPreference and the errors of ``locate``."""
     members = call(lambda _: _files_by_request(wanted), ())
     if not members:

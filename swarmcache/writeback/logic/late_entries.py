@@ -47,7 +47,7 @@ class File(NamedTuple):
     points_to: bytes = b""  # the listed entry whose path is its whole content
 
 
-class Directory(NamedTuple):
+class ListedDirectory(NamedTuple):
     """A listed directory."""
 
     is_new: bool = True  # at the destination
@@ -100,7 +100,7 @@ def is_awaited(file: File) -> bool:
 
 
 def decide(
-    files: Mapping[bytes, File], directories: Mapping[bytes, Directory], late: Set[bytes]
+    files: Mapping[bytes, File], directories: Mapping[bytes, ListedDirectory], late: Set[bytes]
 ) -> Verdict:
     """The verdict on a pass that has copied all ``files`` but the missed ones."""
     removed = _removed(files, directories)
@@ -128,7 +128,7 @@ def decide(
 
 
 def is_calm(
-    files: Iterable[File], directories: Mapping[bytes, Directory], late: Set[bytes]
+    files: Iterable[File], directories: Mapping[bytes, ListedDirectory], late: Set[bytes]
 ) -> bool:
     """Whether ``decide`` leaves nothing out and awaits no save, also with further unchanged files.
 
@@ -177,7 +177,9 @@ def _above(paths: Set[bytes]) -> set[bytes]:
     return {each for parent in set(map(parent_of, paths)) for each in with_ancestors(parent)}
 
 
-def _removed(files: Mapping[bytes, File], directories: Mapping[bytes, Directory]) -> set[bytes]:
+def _removed(
+    files: Mapping[bytes, File], directories: Mapping[bytes, ListedDirectory]
+) -> set[bytes]:
     """The removed entries, except those that were finished and have a whole copy."""
     missed = {path for path, file in files.items() if file.is_missed}
     fresh = {path for path, file in files.items() if file.is_fresh}
@@ -196,7 +198,7 @@ def _is_data(file: File) -> bool:
     return not file.may_be_marker and file.change is not Change.LOGGED
 
 
-def _is_saving_run(directory: Directory) -> bool:
+def _is_saving_run(directory: ListedDirectory) -> bool:
     return directory.is_new and directory.may_be_checkpoint and directory.is_saving
 
 
@@ -232,7 +234,7 @@ def _overwritten_saves(files: Mapping[bytes, File]) -> set[bytes]:
 
 def _unfinished_checkpoints(
     files: Mapping[bytes, File],
-    directories: Mapping[bytes, Directory],
+    directories: Mapping[bytes, ListedDirectory],
     missing: Set[bytes],
     late: Set[bytes],
 ) -> set[bytes]:
@@ -257,7 +259,7 @@ def _unfinished_checkpoints(
 
 
 def _possible_saves(
-    directories: Mapping[bytes, Directory], late: Set[bytes], rewritten: Set[bytes]
+    directories: Mapping[bytes, ListedDirectory], late: Set[bytes], rewritten: Set[bytes]
 ) -> set[bytes]:
     """The new directories that have changed, and may hold either one save or several.
 
@@ -288,7 +290,9 @@ def _other_parts(files: Mapping[bytes, File], outdated: Set[bytes]) -> set[bytes
 
 
 def _markers_of(
-    files: Mapping[bytes, File], directories: Mapping[bytes, Directory], unfinished: Set[bytes]
+    files: Mapping[bytes, File],
+    directories: Mapping[bytes, ListedDirectory],
+    unfinished: Set[bytes],
 ) -> set[bytes]:
     """The markers that point to an unfinished entry, or are newer and may declare it complete."""
     missing = {path for path in files if is_within(path, unfinished)}
@@ -311,7 +315,9 @@ def _markers_of(
     return result
 
 
-def _indivisible(files: Mapping[bytes, File], directories: Mapping[bytes, Directory]) -> set[bytes]:
+def _indivisible(
+    files: Mapping[bytes, File], directories: Mapping[bytes, ListedDirectory]
+) -> set[bytes]:
     """The new directories with data. Their small files are parts of them, and not markers."""
     with_data = _above({path for path, file in files.items() if not file.may_be_marker})
     new = (path for path, each in directories.items() if each.is_new)
@@ -319,7 +325,7 @@ def _indivisible(files: Mapping[bytes, File], directories: Mapping[bytes, Direct
 
 
 def _moved_markers(
-    files: Mapping[bytes, File], directories: Mapping[bytes, Directory], removed: Set[bytes]
+    files: Mapping[bytes, File], directories: Mapping[bytes, ListedDirectory], removed: Set[bytes]
 ) -> set[bytes]:
     """The markers that may point to removed data: a job moves a marker before it removes that."""
     checkpoints = {path for path, each in directories.items() if each.is_checkpoint}

@@ -53,7 +53,7 @@ def is_calm(ledger: Ledger, present: Mapping[Paths, Entry], settled: Settled) ->
         for leaf in ledger.leaves.values()
     )
     directories = {
-        path: late_entries.Directory(
+        path: late_entries.ListedDirectory(
             is_new=each.unit is not None, is_removed=each.entry.paths not in present
         )
         for path, each in ledger.directories.items()
@@ -141,7 +141,7 @@ def _named_by(entry: Entry, listed: Set[bytes]) -> bytes:
 
 def _describe_directories(
     ledger: Ledger, present: Mapping[Paths, Entry], written: Set[bytes]
-) -> dict[bytes, late_entries.Directory]:
+) -> dict[bytes, late_entries.ListedDirectory]:
     """The facts of each directory. ``written``: the entries that are late, or have grown."""
 
     def is_checkpoint(listed: Entry) -> bool:
@@ -157,7 +157,7 @@ def _describe_directories(
         each.parent for each in in_runs if each.paths.real_target in written and _is_binary(each)
     }
     return {
-        path: late_entries.Directory(
+        path: late_entries.ListedDirectory(
             is_new=directory.unit is not None,
             is_removed=directory.entry.paths not in present,
             is_named=directory.entry.parent is None,

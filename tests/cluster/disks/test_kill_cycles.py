@@ -19,7 +19,7 @@ import pytest
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.layout.user_tree import User
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.disk_helpers import open_cache
@@ -119,7 +119,7 @@ class Workload:
 
 def jobs_until(node: LocalNode, workload: Workload, ended: threading.Event, random: Random) -> None:
     """Request files one after another until the daemon is killed."""
-    with Client(bytes(node.socket)) as client:
+    with BaseClient(bytes(node.socket)) as client:
         while not ended.is_set():
             paths = random.sample(workload.small(), TOGETHER)
             if random.random() < 0.5:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.engine.client.cache_client import space_at
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from tests.support.engine.store.real_disks import MIB, setting
 from tests.support.inputs.unpacked_trees import unpack
 from tests.support.loop_disks import loop_disk
@@ -37,7 +37,7 @@ def test_a_portion_of_tiny_files_uses_most_of_the_room(tmp_path):
     age(tmp_path / "nfs")
     with setting(tmp_path, ["xfs-64k"]) as site:
         node = site.node("a", site.roots, "SWARMCACHE_CACHE__MAX_USAGE=32MiB")
-        with Client(bytes(node.socket)) as client:
+        with BaseClient(bytes(node.socket)) as client:
             space = space_at(client.connections, [])
 
         originals, said = originals_under(tmp_path, "--mount=nfs", socket=node.socket)

@@ -14,7 +14,7 @@ import pytest
 from swarmcache.engine.client import route
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer
 from swarmcache.engine.client.cache_client import ask
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.request import Request, get_files
 from swarmcache.engine.client.route import get_answers
 from swarmcache.engine.commands.get.main import prepare_get
@@ -74,7 +74,7 @@ class Sources:
 
     def answer(self, bundle: Path, *, all_or_nothing: bool = False) -> BundleAnswer:
         """Return the result that the command receives."""
-        with Client(os.fsencode(self.node.socket)) as client:
+        with BaseClient(os.fsencode(self.node.socket)) as client:
             request = Request(client.connections, [os.fsencode(bundle)])
             [answer] = get_answers(request.replace(bundle=None, all_or_nothing=all_or_nothing))
         assert isinstance(answer, BundleAnswer)
@@ -85,12 +85,12 @@ class Sources:
         return Path(f"{user}{source}")
 
     def cached(self) -> set[str]:
-        with Client(os.fsencode(self.node.socket)) as client:
+        with BaseClient(os.fsencode(self.node.socket)) as client:
             return {os.path.basename(file.path).decode() for file in ask(client.connections, Ls())}
 
     def pin(self, source: Path) -> Path:
         """Keep the copy even if the source changes."""
-        with Client(os.fsencode(self.node.socket)) as client:
+        with BaseClient(os.fsencode(self.node.socket)) as client:
             assert list(ask(client.connections, Pin([os.fsencode(source)])))
         return source
 
@@ -390,7 +390,7 @@ def test_a_rollback_keeps_a_new_directory_that_another_job_uses(
 
     def use_and_roll_back(*arguments: Any) -> None:
         copy = sources.copy_of(file)
-        with Client(os.fsencode(sources.node.socket)) as client, ExitStack() as stack:
+        with BaseClient(os.fsencode(sources.node.socket)) as client, ExitStack() as stack:
             if use == "writes":
                 copy.with_name("result").write_text("by a job")
             elif use == "reads":

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.errors import DaemonUnavailable, DirectoryUnusable, SourceUnreadable
 from swarmcache.locating.client import (
     FileLocations,
@@ -76,8 +76,8 @@ class Cluster:
         return name
 
 
-def client_of(node: LocalNode) -> Client:
-    return Client(os.fsencode(node.socket))
+def client_of(node: LocalNode) -> BaseClient:
+    return BaseClient(os.fsencode(node.socket))
 
 
 @pytest.fixture(scope="module")
@@ -305,7 +305,7 @@ def test_without_a_daemon_another_users_cache_directory_is_refused(
 ) -> None:
     """Any user can create /var/tmp/swarmcache-UID first and plant files in it."""
     file, config = without_daemon
-    with Client() as client:
+    with BaseClient() as client:
         planted = local_path(client.connections, os.fsencode(file), config)
         os.makedirs(os.path.dirname(planted))
         Path(os.fsdecode(planted)).write_bytes(b"something else")
@@ -322,7 +322,7 @@ def test_without_a_daemon_the_path_follows_the_settings(
     tmp_path: Path, without_daemon: tuple[Path, Path]
 ) -> None:
     file, config = without_daemon
-    with Client() as client:
+    with BaseClient() as client:
         by_settings = local_path(client.connections, os.fsencode(file), config)
         user = by_settings.removeprefix(b"%b/one/" % bytes(tmp_path)).partition(b"/")[0]
         assert by_settings == b"%b/one/%b%b" % (bytes(tmp_path), user, bytes(file))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.run.logic.mounts import MOUNTS_MAX
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.run.originals import may_write_to
 from tests.support.local_daemons import LocalDaemons
 from tests.support.run.jobs import SWARMCACHE
@@ -400,7 +400,7 @@ def test_a_full_path_is_wrapped_where_it_is_a_symbolic_link(nfs, layout):
 
 
 def test_a_job_that_can_write_to_no_original_copies_nothing_back(nfs, monkeypatch):
-    given = Input(Kind.MOUNT, bytes(nfs))
+    given = Input(InputKind.MOUNT, bytes(nfs))
     writable = set()
     monkeypatch.setattr(os, "access", lambda path, _: Path(os.fsdecode(path)) in writable)
     assert not may_write_to(given)

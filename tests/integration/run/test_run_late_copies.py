@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from swarmcache.api import Client
-from swarmcache.run.writes import Writes
+from swarmcache.run.writes import WrittenOriginals
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 from tests.support.run.jobs import SWARMCACHE
@@ -101,7 +101,7 @@ def test_no_wait_starts_at_once_and_hides_nothing_that_the_job_writes(start, loc
 
 def test_a_write_after_the_last_scan_is_noticed(tmp_path):
     put(tmp_path, "a/b/file", "c/file")
-    with closing(Writes(2**62)) as writes:
+    with closing(WrittenOriginals(2**62)) as writes:
         writes.watch(bytes(tmp_path), bytes(tmp_path))
         (tmp_path / "c/file").read_bytes()
         (tmp_path / "a/b/new").touch()

@@ -24,12 +24,12 @@ from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,
     Answer,
-    CachedFile,
     End,
     Failed,
+    FileListed,
+    FileOutcome,
     Get,
     Ls,
-    Outcome,
     Rm,
     Working,
 )
@@ -623,7 +623,7 @@ def test_every_commands_help_documents_its_exit_codes() -> None:
         assert b"Exit code" in done.stdout
 
 
-FILE = CachedFile(b"/nfs/f", "ab" * 32, 10, 1.0, 1.0, [b"/c/u/nfs/f"], [], True, True, 3)
+FILE = FileListed(b"/nfs/f", "ab" * 32, 10, 1.0, 1.0, [b"/c/u/nfs/f"], [], True, True, 3)
 
 
 def ask(daemon: ScriptedDaemon, *arguments: str | bytes) -> subprocess.CompletedProcess[bytes]:
@@ -704,7 +704,7 @@ def test_a_result_that_cannot_be_written_is_an_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize("command", ["rm", "pin", "unpin"])
 def test_commands_without_output_need_no_stdout(tmp_path: Path, command: str) -> None:
     tmp_path.chmod(0o700)
-    with ScriptedDaemon(tmp_path, lambda _: [Outcome(b"/f", True), End()]) as daemon:
+    with ScriptedDaemon(tmp_path, lambda _: [FileOutcome(b"/f", True), End()]) as daemon:
         words = [*COMMAND, command, f"--socket={daemon.path}", "/f"]
         done = subprocess.run(
             ["sh", "-c", '"$@" >&-', "sh", *words], stderr=subprocess.PIPE, check=False
@@ -728,7 +728,7 @@ def test_without_a_daemon_there_is_one_line_on_stderr(tmp_path: Path) -> None:
 @pytest.mark.parametrize("command", ["ls", "rm"])
 def test_a_hub_name_is_not_said_to_be_uncached(tmp_path: Path, command: str) -> None:
     def answer(asked):
-        return [*(Outcome(path, False, "not cached") for path in asked.request.paths), End()]
+        return [*(FileOutcome(path, False, "not cached") for path in asked.request.paths), End()]
 
     tmp_path.chmod(0o700)
     with ScriptedDaemon(tmp_path, answer) as daemon:

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from swarmcache.engine.client.cache_client import ask
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.link_names import replace_link
 from swarmcache.engine.commands.app import run
-from swarmcache.engine.wire.local import CachedFile, Ls
+from swarmcache.engine.wire.local import FileListed, Ls
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
@@ -56,8 +56,8 @@ class Cluster:
         for node in self.nodes.values():
             node.wait_until_idle()
 
-    def client(self, name: str) -> Client:
-        return Client(os.fsencode(self.nodes[name].socket))
+    def client(self, name: str) -> BaseClient:
+        return BaseClient(os.fsencode(self.nodes[name].socket))
 
     def id_of(self, name: str) -> str:
         node_id: str = self.nodes[name].status()["node"]["address"]
@@ -69,7 +69,7 @@ class Cluster:
         for name in self.nodes:
             with self.client(name) as client:
                 answers = list(ask(client.connections, Ls([os.fsencode(file)])))
-            found += name if isinstance(answers[0], CachedFile) else ""
+            found += name if isinstance(answers[0], FileListed) else ""
         return found
 
 

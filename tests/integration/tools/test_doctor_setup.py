@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.config.listing import describe, differences
 from swarmcache.engine.config.loading import load_with_origins
 from swarmcache.engine.wire.local import NodeStatus
@@ -133,7 +133,7 @@ def test_each_kind_of_recent_fallback_is_named_with_its_node(tmp_path: Path):
         local.start_tracker(SECRET_SETTINGS)
         node = local.start_daemon(settings=SECRET_SETTINGS)
         head = head_of(node, tmp_path)
-        with Client(node.socket) as client:
+        with BaseClient(node.socket) as client:
             client.connections.report_fallbacks(2 * REASON_CODES)
         wait_until(lambda: warnings(None, head), PATIENCE_S, "the node's report")
         on_head, on_node = warnings(None, head), warnings(node.socket, Path(os.devnull))

@@ -17,10 +17,10 @@ from typing import Any
 import pytest
 
 from swarmcache.engine.client.cache_client import ask
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.app import run
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
-from swarmcache.engine.wire.local import PREFETCH_FILES_MAX, Answer, CachedFile, End, Ls, Placed
+from swarmcache.engine.wire.local import PREFETCH_FILES_MAX, Answer, End, FileListed, Ls, Placed
 from swarmcache.tools.prefetch.command import run_prefetch
 from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
@@ -61,9 +61,9 @@ class Cluster:
         """The names of the nodes that have the file."""
         found = ""
         for name, node in self.nodes.items():
-            with Client(os.fsencode(node.socket)) as client:
+            with BaseClient(os.fsencode(node.socket)) as client:
                 (answer,) = ask(client.connections, Ls([os.fsencode(file)]))
-            found += name if isinstance(answer, CachedFile) else ""
+            found += name if isinstance(answer, FileListed) else ""
         return found
 
 
@@ -121,7 +121,7 @@ def test_a_get_on_that_node_is_a_hit_and_has_the_right_bytes(
     file = cluster.put(b"hit/\xff file")
     assert prefetch("--node", cluster.id_of("b"), file)[0] == 0
 
-    with Client(os.fsencode(cluster.nodes["b"].socket)) as client:
+    with BaseClient(os.fsencode(cluster.nodes["b"].socket)) as client:
         (answer,) = client.get_all([os.fsencode(file)])
 
     assert answer.hit
@@ -272,7 +272,7 @@ def test_a_truncated_array_is_not_valid_json(
 
     with ExitStack() as stack:
         daemon = stack.enter_context(ScriptedDaemon(tmp_path, answer))
-        client = stack.enter_context(Client(bytes(daemon.path)))
+        client = stack.enter_context(BaseClient(bytes(daemon.path)))
         # The test runner may have SIGINT ignored, as a shell's background jobs do.
         former = signal.signal(signal.SIGINT, signal.default_int_handler)
         stack.callback(signal.signal, signal.SIGINT, former)

@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 from swarmcache.engine.client import slot as write_slot
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.layout.user_tree import acl_for
 from swarmcache.engine.wire.local import Answer, End, OfferReplica, OfferReplicas, Slot, WriteSlot
@@ -80,9 +80,9 @@ def server(nodes: Nodes, request: pytest.FixtureRequest) -> Path:
 
 
 @pytest.fixture
-def client(nodes: Nodes) -> Iterator[Client]:
+def client(nodes: Nodes) -> Iterator[BaseClient]:
     """A client of the first node."""
-    with Client(os.fsencode(nodes.first.socket)) as client:
+    with BaseClient(os.fsencode(nodes.first.socket)) as client:
         yield client
 
 
@@ -94,12 +94,12 @@ def make(path: Path, size_bytes: int = 1000, mtime_ns: int = MTIME_NS) -> Path:
     return path
 
 
-def without_daemon(directory: Path) -> Client:
+def without_daemon(directory: Path) -> BaseClient:
     """A client without a daemon."""
-    return Client(os.fsencode(directory / "no.sock"))
+    return BaseClient(os.fsencode(directory / "no.sock"))
 
 
-def copied(*sources: Path, to: Path, client: Client | None = None) -> CopyOutcome:
+def copied(*sources: Path, to: Path, client: BaseClient | None = None) -> CopyOutcome:
     """Copy the sources and return the outcome of the last."""
     client = client or without_daemon(to)
     return list(copy_files(client, map(os.fsencode, sources), os.fsencode(to)))[-1]
@@ -130,7 +130,7 @@ def copied_after(event: Callable[[], object], source: Path, target: Path) -> Cop
             happened.set()
 
     daemon = ScriptedDaemon(source.parent, slot_after(happened))
-    with daemon, Client(bytes(daemon.path)) as client:
+    with daemon, BaseClient(bytes(daemon.path)) as client:
         (outcome,) = copy_files(client, [bytes(source)], bytes(target), on_progress=show)
     return outcome
 
@@ -434,7 +434,7 @@ def test_a_source_that_changes_meanwhile_is_not_copied(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("change", [Path.unlink, lambda path: path.rename(f"{path}.old")])
 def test_a_source_that_is_removed_or_renamed_meanwhile_is_copied_all_the_same(
-    client: Client, server: Path, tmp_path: Path, change: Callable[[Path], object]
+    client: BaseClient, server: Path, tmp_path: Path, change: Callable[[Path], object]
 ) -> None:
     """For example, by a job that keeps only its latest checkpoints."""
     source, target = make(tmp_path / "source", 2 * MIB), server / "target"
@@ -540,7 +540,7 @@ def test_a_daemon_that_hangs_is_waited_for_once_and_not_for_each_file(
     (tmp_path / "server").mkdir()
     tmp_path.chmod(0o700)
 
-    with ScriptedDaemon(tmp_path, lambda _: []) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(tmp_path, lambda _: []) as daemon, BaseClient(bytes(daemon.path)) as client:
         names, server = map(os.fsencode, sources), os.fsencode(tmp_path / "server")
         outcomes = list(copy_files(client, names, server))
         assert len(daemon.asked) == 1
@@ -553,7 +553,7 @@ def test_a_daemon_that_hangs_is_waited_for_once_and_not_for_each_file(
 
 @pytest.mark.parametrize("times", range(1, 4))
 @pytest.mark.parametrize(
-    "function", [write_slot.Slot.begin, threading.Thread.start, write_slot.Slot.wait]
+    "function", [write_slot.HeldSlot.begin, threading.Thread.start, write_slot.HeldSlot.wait]
 )
 def test_an_interrupted_copy_releases_its_slot(
     tmp_path: Path, function: FunctionType, times: int, monkeypatch: pytest.MonkeyPatch
@@ -576,7 +576,7 @@ def test_an_interrupted_copy_releases_its_slot(
     source = make(tmp_path / "source")
     tmp_path.chmod(0o700)
     daemon = ScriptedDaemon(tmp_path, lambda _: [Slot(None, "nfs")])
-    with daemon, Client(bytes(daemon.path)) as client:
+    with daemon, BaseClient(bytes(daemon.path)) as client:
         former = sys.gettrace()
         sys.settrace(trace)
         try:
@@ -626,7 +626,7 @@ def test_copy_works_without_proc(tmp_path: Path) -> None:
 
 
 def test_copy_works_at_the_thread_limit(
-    nodes: Nodes, client: Client, server: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    nodes: Nodes, client: BaseClient, server: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -643,7 +643,7 @@ def test_copy_works_at_the_thread_limit(
 
 
 def test_new_content_with_the_same_size_and_mtime_gets_another_mtime(
-    nodes: Nodes, client: Client, server: Path, tmp_path: Path
+    nodes: Nodes, client: BaseClient, server: Path, tmp_path: Path
 ) -> None:
     """Otherwise a node that cached the old file would mistake it for the new one."""
     source, target = make(tmp_path / "source"), server / "target"
@@ -667,7 +667,7 @@ def test_new_content_with_the_same_size_and_mtime_gets_another_mtime(
 
 
 def test_a_bumped_mtime_is_not_reset_by_the_next_copy(
-    nodes: Nodes, client: Client, server: Path, tmp_path: Path
+    nodes: Nodes, client: BaseClient, server: Path, tmp_path: Path
 ) -> None:
     """For example, when a job is rerun."""
     source, target = make(tmp_path / "source"), server / "target"
@@ -689,7 +689,7 @@ def test_a_bumped_mtime_is_not_reset_by_the_next_copy(
 
 
 def test_a_write_in_the_same_second_is_not_mistaken_for_the_copy(
-    nodes: Nodes, client: Client, server: Path, tmp_path: Path
+    nodes: Nodes, client: BaseClient, server: Path, tmp_path: Path
 ) -> None:
     """With whole-second timestamps, the copy appears only after that second has passed."""
     time_ns = time.time_ns() // 10**9 * 10**9
@@ -701,7 +701,7 @@ def test_a_write_in_the_same_second_is_not_mistaken_for_the_copy(
 
 
 def test_a_concurrent_write_is_not_mistaken_for_the_copy(
-    nodes: Nodes, client: Client, server: Path, tmp_path: Path
+    nodes: Nodes, client: BaseClient, server: Path, tmp_path: Path
 ) -> None:
     """For example, two jobs wait for a slot and their sources have equal mtimes."""
     source, target = make(tmp_path / "source"), server / "target"
@@ -722,7 +722,7 @@ def test_a_concurrent_write_is_not_mistaken_for_the_copy(
 
 
 def test_of_two_copies_of_the_same_second_the_later_one_gets_another_time(
-    client: Client, server: Path, tmp_path: Path
+    client: BaseClient, server: Path, tmp_path: Path
 ) -> None:
     """With whole-second timestamps, both wait until that second has passed."""
     time_ns = time.time_ns() // 10**9 * 10**9
@@ -812,7 +812,7 @@ def test_a_slow_source_disk_causes_no_write_after_the_slot_expires(
             granted.set()
 
     monkeypatch.setattr(os, "preadv", answer_late)
-    with ScriptedDaemon(tmp_path, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(tmp_path, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         (outcome,) = copy_files(
             client, [os.fsencode(source)], os.fsencode(server), on_progress=look
         )
@@ -833,7 +833,7 @@ def test_small_files_share_a_slot_and_a_large_one_releases_it(tmp_path: Path) ->
         elif isinstance(asked.request, OfferReplica | OfferReplicas):
             yield End()
 
-    with ScriptedDaemon(tmp_path, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(tmp_path, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         outcomes = list(copy_files(client, sources, os.fsencode(tmp_path / "server")))
         requests = [asked.request for asked in daemon.asked]
 
@@ -849,7 +849,7 @@ def test_a_copy_times_out_while_waiting_for_a_slot(tmp_path: Path) -> None:
 
     with (
         ScriptedDaemon(tmp_path, lambda _: [Slot(None, "nfs")]) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
     ):
         (outcome,) = copy_files(client, [bytes(source)], bytes(server), timeout_s=0.1)
 
@@ -1038,7 +1038,7 @@ def test_a_copy_terminated_by_the_scheduler_leaves_nothing(
 
 
 def test_a_directory_is_copied_with_all_below_it(
-    client: Client, server: Path, tmp_path: Path
+    client: BaseClient, server: Path, tmp_path: Path
 ) -> None:
     results = tmp_path / "results"
     (results / "runs" / "empty").mkdir(parents=True)

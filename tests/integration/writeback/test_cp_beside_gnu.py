@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.writeback.copy import copy_files
 
 FIRST_SEED, END_SEED = map(int, os.environ.get("CP_SEEDS", "0:40").split(":"))
@@ -162,7 +162,7 @@ def kept_by_gnu(top, seed, form, options):
 def copy(top, form, options):
     *sources, destination = map(os.fsencode, operands(top, form))
     flags = {"recursive": "-r" in options, "update": "-u" in options}
-    return list(copy_files(Client("/nonexistent/daemon.sock"), sources, destination, **flags))
+    return list(copy_files(BaseClient("/nonexistent/daemon.sock"), sources, destination, **flags))
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -10,7 +10,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.directories.views.client.requests import link_into_view, reset_view
-from swarmcache.engine.client.daemon_client import Client as DaemonClient
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.system.copies import user_directory_of
 from swarmcache.values.locations import LINK_MTIME_NS
 from swarmcache.writeback.copy import copy_files
@@ -67,7 +67,7 @@ def with_second_as_link(copy):
 
 def plain_cp(*paths):
     *sources, destination = map(os.fsencode, paths)
-    return list(copy_files(DaemonClient(b"/nonexistent/daemon.sock"), sources, destination))
+    return list(copy_files(BaseClient(b"/nonexistent/daemon.sock"), sources, destination))
 
 
 @pytest.fixture(params=["shared", "in a view"])

@@ -9,7 +9,7 @@ import fsspec
 import pytest
 
 import swarmcache
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.tools.cf import actions
 from swarmcache.values.locations import OWN_DIRECTORY
 from swarmcache.writeback.copy import copy_files
@@ -51,7 +51,7 @@ def build(top, links, *, is_directory=False):
 
 def cp_list(*paths):
     *sources, destination = map(os.fsencode, paths)
-    return list(copy_files(Client(NO_DAEMON), sources, destination))
+    return list(copy_files(BaseClient(NO_DAEMON), sources, destination))
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -86,7 +86,7 @@ def by_bundle(link, project):
 
 def by_cf(link, project):
     for destination in (project, project / link.name):
-        assert actions.copy(Client(NO_DAEMON), bytes(link), bytes(destination)) == 0
+        assert actions.copy(BaseClient(NO_DAEMON), bytes(link), bytes(destination)) == 0
 
 
 def by_api(link, project):

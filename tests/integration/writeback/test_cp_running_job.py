@@ -10,7 +10,7 @@ import shutil
 
 import pytest
 
-from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.slot import HeldSlot
 from swarmcache.writeback.logic.copy_passes import PAUSES_MAX
 from swarmcache.writeback.tree import listing
 from tests.support.writeback.copies import (
@@ -214,7 +214,7 @@ def test_what_is_rotated_during_the_wait_for_the_slot_has_a_successor(
             shutil.rmtree(saving)
         return True
 
-    monkeypatch.setattr(Slot, "is_valid", rotate)
+    monkeypatch.setattr(HeldSlot, "is_valid", rotate)
 
     assert errors(cp(f"{out}/.", target)) == {}
     assert visible(target) == visible(out)
@@ -241,8 +241,8 @@ def test_a_copy_fails_if_each_checkpoint_is_rotated_before_it_is_read(out, targe
 
 def test_the_slot_is_kept_between_passes(out, saving, target, monkeypatch):
     events = []
-    monkeypatch.setattr(Slot, "begin", lambda _: events.append("asked"))
-    monkeypatch.setattr(Slot, "is_valid", lambda _: True)
+    monkeypatch.setattr(HeldSlot, "begin", lambda _: events.append("asked"))
+    monkeypatch.setattr(HeldSlot, "is_valid", lambda _: True)
 
     cp(f"{out}/.", target, on_progress=once_at(b"2/model.pt", (saving / "done").touch))
 

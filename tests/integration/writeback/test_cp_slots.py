@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
-from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.daemon_client import BaseClient
+from swarmcache.engine.client.slot import HeldSlot
 from swarmcache.writeback.session import Run
 from tests.support.local_daemons import LocalDaemons
 
@@ -22,14 +22,17 @@ def node(tmp_path_factory):
 
 @pytest.fixture
 def run(node):
-    with Client(bytes(node.socket)) as client, closing(Run(client, None, register=False)) as run:
+    with (
+        BaseClient(bytes(node.socket)) as client,
+        closing(Run(client, None, register=False)) as run,
+    ):
         yield run
 
 
 @pytest.fixture
 def released(monkeypatch):
-    slots, close = [], Slot.close
-    monkeypatch.setattr(Slot, "close", lambda slot: slots.append(slot) or close(slot))
+    slots, close = [], HeldSlot.close
+    monkeypatch.setattr(HeldSlot, "close", lambda slot: slots.append(slot) or close(slot))
     return slots
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.slot import HeldSlot
 from swarmcache.engine.commands import fast_parser
 from swarmcache.writeback.file import FileCopy
 from swarmcache.writeback.target import TAKEN
@@ -76,7 +76,7 @@ def test_each_of_several_quick_versions_of_one_size_arrives(out, synced):
 
 
 def test_an_unchanged_tree_needs_no_slot(out, synced, opened, monkeypatch):
-    monkeypatch.setattr(Slot, "begin", pytest.fail)
+    monkeypatch.setattr(HeldSlot, "begin", pytest.fail)
 
     outcomes = cp(f"{out}/.", synced, update=True)
 

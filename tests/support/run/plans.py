@@ -3,5 +3,5 @@
 from swarmcache.run.logic import protocol as messages
 
 TIMEOUT_S = 10.0
-OPTIONS = messages.Options([messages.Input(messages.Kind.DATA, b"/d", "D")], None, False, None)
+OPTIONS = messages.Options([messages.Input(messages.InputKind.DATA, b"/d", "D")], None, False, None)
 PLAN = messages.Plan("name", "job", b"", OPTIONS, False, [], None, 1)

@@ -2,7 +2,7 @@
 
 import os
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.values.locations import COPY_PREFIX
 from swarmcache.writeback.copy import copy_files
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
@@ -43,7 +43,7 @@ def hidden(top):
 
 def cp(*paths, **options):
     *sources, destination = map(os.fsencode, paths)
-    client = Client(b"/nonexistent/daemon.sock")
+    client = BaseClient(b"/nonexistent/daemon.sock")
     return list(copy_files(client, sources, destination, recursive=True, **options))
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.values.locations import COPY_PREFIX
 from swarmcache.writeback import copy, source_changes
 from swarmcache.writeback.session import Run
@@ -177,7 +177,7 @@ class Sync:
         self._is_cut = False
         self._outcomes = []
         self._paused = None  # the saves that were unchanged when the copy first published
-        self._run = Run(Client(b"/nonexistent/daemon.sock"), None, register=False)
+        self._run = Run(BaseClient(b"/nonexistent/daemon.sock"), None, register=False)
         self._run.update = update
 
     def _sync_earlier(self, steps):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.wire.local import (
     Answer,
     Cached,
@@ -53,7 +53,10 @@ def test_replies_may_include_notices_and_keepalives(tmp_path: Path, file: bytes)
     found = Locations(file, 5, [Location("n1", b"/c/\xff", False)], 3, "why")
     answers = (Working(), Notice("n2 is silent"), Working(), found, End())
     notices: list[str] = []
-    with daemon_that_answers(tmp_path, *answers) as daemon, Client(bytes(daemon.path)) as client:
+    with (
+        daemon_that_answers(tmp_path, *answers) as daemon,
+        BaseClient(bytes(daemon.path)) as client,
+    ):
         assert list(locate(client.connections, [file], 7, notices.append)) == [
             FileLocations(file, 5, (Replica("n1", b"/c/\xff", 5, False),), 3, "why")
         ]
@@ -68,7 +71,7 @@ def test_an_unreadable_file_keeps_its_position_and_is_not_queried(
 ) -> None:
     with (
         daemon_that_answers(tmp_path, Locations(file, 5), End()) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
     ):
         missing = file + b"missing"
         answers = list(locate(client.connections, [missing, file, missing]))
@@ -98,7 +101,7 @@ def test_inaccessible_entries_are_reported_and_the_rest_is_located(
         return [*(Locations(b"/f", 5, [place]) for _ in range(asked.request.count)), End()]
 
     root.mkdir()
-    with ScriptedDaemon(root, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(root, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         daemon.path.chmod(0o666)
         with as_stranger():
             code = show_locations(client, [bytes(tree)], limit=None, bundle=None, as_json=False)
@@ -113,7 +116,7 @@ def test_inaccessible_entries_are_reported_and_the_rest_is_located(
 @needs_root
 def test_a_directory_that_may_not_be_listed_is_named_with_the_reason(root: Path) -> None:
     root.mkdir(mode=0o700)
-    with as_stranger(), Client(b"/nowhere/daemon.sock") as client:
+    with as_stranger(), BaseClient(b"/nowhere/daemon.sock") as client:
         assert list(locate(client.connections, [bytes(root)])) == [
             FileLocations(bytes(root), reason="Permission denied", readable=False)
         ]
@@ -124,7 +127,7 @@ def test_a_file_rejected_by_the_daemon_is_reported_as_unreadable(
 ) -> None:
     with (
         daemon_that_answers(tmp_path, Locations(reason="mounted for you alone"), End()) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
     ):
         [found] = locate(client.connections, [file])
     assert found == FileLocations(file, reason="mounted for you alone", readable=False)
@@ -146,7 +149,7 @@ def test_an_incomplete_reply_is_an_error(
 ) -> None:
     with (
         daemon_that_answers(tmp_path, *answers) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
         pytest.raises(error),
     ):
         list(locate(client.connections, [file]))
@@ -154,7 +157,7 @@ def test_an_incomplete_reply_is_an_error(
 
 def test_a_daemon_that_was_restarted_is_asked_again(tmp_path: Path, file: bytes) -> None:
     answer = CopyPath(b"/cache/me" + file)
-    with Client(bytes(tmp_path / "daemon.sock")) as client:
+    with BaseClient(bytes(tmp_path / "daemon.sock")) as client:
         for _ in range(2):
             with daemon_that_answers(tmp_path, answer) as daemon:
                 assert local_path(client.connections, file) == answer.path
@@ -171,7 +174,7 @@ def test_a_broken_pooled_connection_is_retried_once(tmp_path: Path, file: bytes)
     tmp_path.chmod(0o700)
     with (
         ScriptedDaemon(tmp_path, lambda asked: next(tries)) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
     ):
         assert (
             local_path(client.connections, file)
@@ -190,7 +193,7 @@ def test_a_file_that_the_daemon_refuses_does_not_cost_the_paths_of_the_others(
     tmp_path.chmod(0o700)
     with (
         ScriptedDaemon(tmp_path, lambda asked: next(answers)) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
     ):
         code = show_paths(client, [file, file], bundle=None, end=b"\n", config_file=None)
 
@@ -207,7 +210,7 @@ def test_a_reply_without_an_absolute_path_is_rejected(
 ) -> None:
     with (
         daemon_that_answers(tmp_path, answer) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
         pytest.raises(BadMessage),
     ):
         own_path(client.connections, file)
@@ -220,7 +223,7 @@ def test_the_connection_is_reused_for_other_requests(tmp_path: Path, file: bytes
         return [RoomEstimate(1, 2)]
 
     tmp_path.chmod(0o700)
-    with ScriptedDaemon(tmp_path, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(tmp_path, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         with open(file, "rb") as source:
             assert room_for(client.connections, [source.fileno()] * 3) == RoomEstimate(1, 2)
         assert client.get(file.decode()).hit

@@ -18,14 +18,14 @@ from swarmcache.run.inputs import misspelt, substituted
 from swarmcache.run.job import Context
 from swarmcache.run.logic import handover
 from swarmcache.run.logic.handover import NodeInputs
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.run.workspace import links
 from swarmcache.run.workspace.directories import stable_directory
 from swarmcache.values.locations import SWARMS_DIRS
 from testbed import no_cloud
 
-DATA, PREFETCH = Input(Kind.DATA, b"/nfs/d", "D"), Input(Kind.DATA, b"/nfs/p")
-ARCHIVE = Input(Kind.ARCHIVE, b"/nfs/a.tar", "A")
+DATA, PREFETCH = Input(InputKind.DATA, b"/nfs/d", "D"), Input(InputKind.DATA, b"/nfs/p")
+ARCHIVE = Input(InputKind.ARCHIVE, b"/nfs/a.tar", "A")
 
 
 def test_only_the_given_names_are_replaced_and_only_once():
@@ -67,7 +67,7 @@ def test_a_link_leads_to_the_original_and_then_to_the_copy(name, tmp_path):
     )
     for each in (original, copy, directory):
         each.mkdir(parents=True)
-    inputs = [Input(Kind.DATA, bytes(original), "D")]
+    inputs = [Input(InputKind.DATA, bytes(original), "D")]
     path = os.fsdecode(links.path_for_job(bytes(directory), inputs[0]))
 
     links.point_at_originals(bytes(directory), inputs)
@@ -82,7 +82,7 @@ def test_a_link_leads_to_the_original_and_then_to_the_copy(name, tmp_path):
 def test_find_enters_a_directory_however_it_was_spelt(spelling, tmp_path):
     (tmp_path / "nfs/sub").mkdir(parents=True)
     (tmp_path / "links").mkdir()
-    each = Input(Kind.DATA, os.fsencode(f"{tmp_path}/nfs{spelling}"), "D")
+    each = Input(InputKind.DATA, os.fsencode(f"{tmp_path}/nfs{spelling}"), "D")
 
     links.point_at_originals(bytes(tmp_path / "links"), [each])
 
@@ -97,7 +97,7 @@ def test_the_path_of_data_keeps_the_partitions_above_it(copy_name, tmp_path):
     copy, directory = tmp_path / "cache" / copy_name, tmp_path / "links"
     for each in (original, copy, directory):
         each.mkdir(parents=True)
-    inputs = [Input(Kind.DATA, bytes(original), "D")]
+    inputs = [Input(InputKind.DATA, bytes(original), "D")]
     path = links.path_for_job(bytes(directory), inputs[0])
 
     links.point_at_originals(bytes(directory), inputs)
@@ -113,7 +113,7 @@ def test_the_path_of_data_keeps_the_partitions_above_it(copy_name, tmp_path):
 
 
 def test_the_path_of_a_url_keeps_its_partitions_but_not_its_patterns():
-    each = Input(Kind.DATA, b"s3://sales/year=2024/daily/?include=day=1/*", "D")
+    each = Input(InputKind.DATA, b"s3://sales/year=2024/daily/?include=day=1/*", "D")
 
     assert links.path_for_job(b"/links", each).split(b"/", 3)[3] == b"year=2024/daily/"
 
@@ -121,7 +121,9 @@ def test_the_path_of_a_url_keeps_its_partitions_but_not_its_patterns():
 def test_a_stored_path_never_leads_to_another_input_of_the_same_name():
     paths = [b"/nfs/a/train", b"/nfs/a/./train", b"/nfs/b/train"]
 
-    first, same, other = (links.path_for_job(b"/links", Input(Kind.DATA, p, "D")) for p in paths)
+    first, same, other = (
+        links.path_for_job(b"/links", Input(InputKind.DATA, p, "D")) for p in paths
+    )
 
     assert first == same != other
 

@@ -28,7 +28,7 @@ from swarmcache.run.logic.protocol import (
     Alive,
     Exited,
     Input,
-    Kind,
+    InputKind,
     Leaving,
     Options,
     Plan,
@@ -139,7 +139,7 @@ def test_saving_is_given_up_and_reported_if_the_file_server_hangs(monkeypatch, t
     monkeypatch.setattr(saving, "FILE_SERVER_WAIT_S", 0.05)
     monkeypatch.setattr(saving._Saver, "run", lambda *_: time.sleep(600))
     (tmp_path / "model.pt").write_text("1")
-    copy = added_files.Copy(Input(Kind.ARCHIVE, b"/a.tar", "A"), bytes(tmp_path), 0)
+    copy = added_files.Copy(Input(InputKind.ARCHIVE, b"/a.tar", "A"), bytes(tmp_path), 0)
 
     files = added_files.Search([copy], [], b"", 0).files(lambda: None)
     assert not saving.save_added_files(None, files, {}, print, print, lambda: None)

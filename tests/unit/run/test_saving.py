@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.run.agent import saving
-from swarmcache.run.agent.saving import Unsaved
+from swarmcache.run.agent.saving import UnsavedLinks
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.workspace.added_files import AddedFile, Zone
 from swarmcache.run.workspace.removal import remove_tree
@@ -306,7 +306,7 @@ def kept_below(capfd):
 
 def test_only_the_unsaved_files_outlast_the_cache(cache, tmp_path, capfd):
     files = [added(cache, "saved"), added(cache, "unsaved")]
-    unsaved = Unsaved("7", {bytes(cache): bytes(tmp_path)})
+    unsaved = UnsavedLinks("7", {bytes(cache): bytes(tmp_path)})
 
     unsaved.keep(files, lambda: None)
     unsaved.release(files[:1])
@@ -318,7 +318,7 @@ def test_only_the_unsaved_files_outlast_the_cache(cache, tmp_path, capfd):
 
 def test_nothing_stays_once_all_is_saved(cache, tmp_path):
     files = [added(cache, "a"), added(cache, "b")]
-    unsaved = Unsaved("7", {bytes(cache): bytes(tmp_path)})
+    unsaved = UnsavedLinks("7", {bytes(cache): bytes(tmp_path)})
 
     unsaved.keep(files, lambda: None)
     unsaved.release(files)
@@ -328,7 +328,7 @@ def test_nothing_stays_once_all_is_saved(cache, tmp_path):
 
 def test_the_files_are_kept_in_a_new_private_directory(cache, tmp_path):
     for _ in range(2):
-        Unsaved("7", {bytes(cache): bytes(tmp_path)}).keep([added(cache, "a")], lambda: None)
+        UnsavedLinks("7", {bytes(cache): bytes(tmp_path)}).keep([added(cache, "a")], lambda: None)
 
     modes = [path.stat().st_mode & 0o777 for path in tmp_path.glob("swarmcache-unsaved-7*")]
     assert modes == [0o700, 0o700]
@@ -339,7 +339,7 @@ def test_on_a_full_disk_the_whole_cache_stays(cache, tmp_path, capfd, monkeypatc
         raise OSError(errno.ENOSPC, "full")
 
     files = [added(cache, "a"), added(cache, "b")]
-    unsaved = Unsaved("7", {bytes(cache): bytes(tmp_path)})
+    unsaved = UnsavedLinks("7", {bytes(cache): bytes(tmp_path)})
     monkeypatch.setattr(os, "mkdir", no_space)
 
     unsaved.keep(files, lambda: None)
@@ -354,7 +354,7 @@ def test_a_link_is_kept_as_such_and_a_release_removes_only_the_new_directories(c
     (cache / "link").symlink_to("nowhere")
     file, steps = added(cache, "a"), []
     files = [file, file._replace(path=bytes(cache / "link"), saved_as=b"other/link")]
-    unsaved = Unsaved("7", {bytes(cache): bytes(place)})
+    unsaved = UnsavedLinks("7", {bytes(cache): bytes(place)})
 
     unsaved.keep(files, lambda: steps.append(None))
     (top,) = place.iterdir()

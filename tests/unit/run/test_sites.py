@@ -12,7 +12,7 @@ from swarmcache.run.coordinator.hosts import find_launchers
 from swarmcache.run.logic.protocol import Options, Plan
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.directories import cache_bases
-from swarmcache.system.files.mount_table import Mount
+from swarmcache.system.files.mount_table import MountEntry
 from swarmcache.system.procfs import Process
 from swarmcache.tools.doctor.checks import check_job
 from tests.support.run.slurm import job_on_slurm
@@ -52,7 +52,7 @@ def test_doctor_shows_the_sites_directory_without_creating_it(tmp_path, monkeypa
 def test_no_name_is_looked_up_in_a_mount_that_may_hang(fs_type, tmp_path):
     (tmp_path / "link").symlink_to("absent/scratch")
     point = bytes(tmp_path / "absent")
-    mounts = {b"/": Mount(b"/", "ext4", ""), point: Mount(point, fs_type, "")}
+    mounts = {b"/": MountEntry(b"/", "ext4", ""), point: MountEntry(point, fs_type, "")}
 
     assert places._foreign_type(f"{tmp_path}/link/ann", mounts, strict=fs_type == "9p") == fs_type
 

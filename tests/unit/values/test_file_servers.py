@@ -13,7 +13,7 @@ from swarmcache.engine.logic.tracker.events import MessageReceived, NodeConnecte
 from swarmcache.engine.logic.tracker.state import TrackerState
 from swarmcache.engine.net.metrics import tracker_metrics
 from swarmcache.engine.wire.control import HeldLease, Join, NodeAddress, Register, WantWrite
-from swarmcache.system.files.mount_table import Mount
+from swarmcache.system.files.mount_table import MountEntry
 from swarmcache.values.file_servers import file_server_of
 
 CONFIG = load(
@@ -101,8 +101,8 @@ def test_metric_labels_name_no_user() -> None:
 
 def test_an_entry_that_matches_no_mount_is_found() -> None:
     mounts = [
-        Mount(b"/home/ann", "nfs4", "nfs01:/export/home/ann"),
-        Mount(b"/home/ann/mnt", "fuse.sshfs", "nfs02:/", uid=1001),
+        MountEntry(b"/home/ann", "nfs4", "nfs01:/export/home/ann"),
+        MountEntry(b"/home/ann/mnt", "fuse.sshfs", "nfs02:/", uid=1001),
     ]
 
     assert unmatched_file_servers(CONFIG, mounts) == ["nfs01:/export/fast/", "nfs02:/"]

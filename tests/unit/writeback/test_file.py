@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.errors import CopyFailed
 from swarmcache.writeback import content, file
 from swarmcache.writeback.copy import copy_files
@@ -36,7 +36,7 @@ def target(tmp_path):
 
 
 def cp(source, target):
-    client = Client(bytes(target.with_name("absent.sock")))
+    client = BaseClient(bytes(target.with_name("absent.sock")))
     (outcome,) = copy_files(client, [bytes(source)], bytes(target))
     return outcome
 

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from swarmcache.engine.client import threads
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.wire.local import Slot, WriteSlot
 from swarmcache.system.clock import now_s
@@ -48,7 +48,7 @@ def remote(tmp_path):
 
 
 def cp(sources, destination, socket=NO_DAEMON, **options):
-    with Client(socket) as client:
+    with BaseClient(socket) as client:
         return list(copy.copy_files(client, map(bytes, sources), bytes(destination), **options))
 
 
@@ -296,7 +296,9 @@ def test_a_hung_file_delays_no_earlier_outcome_and_no_later_file_appears(
     answers = threading.Event()
     before(monkeypatch, os, "pwrite", lambda _, data, __: data == b"2" and answers.wait(PATIENCE_S))
     monkeypatch.setattr(copy, "CLEANUP_S", 0)
-    outcomes = copy.copy_files(Client(NO_DAEMON), map(bytes, files), bytes(remote), timeout_s=99)
+    outcomes = copy.copy_files(
+        BaseClient(NO_DAEMON), map(bytes, files), bytes(remote), timeout_s=99
+    )
 
     early = [next(outcomes), next(outcomes)]
     late = [outcomes.throw(threads.TimedOut("hung")), *outcomes]

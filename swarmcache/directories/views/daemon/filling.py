@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.logic.provenance import has_mtime
-from swarmcache.directories.logic.views import State
+from swarmcache.directories.logic.views import Version
 from swarmcache.directories.records.record import (
     CachedDirectory,
     LargeFile,
@@ -48,7 +48,7 @@ from swarmcache.values.globs import Globs
 from swarmcache.values.locations import LINK_MTIME_NS
 from swarmcache.values.paths import is_below, parent_of, with_ancestors
 
-__all__ = ["Filler", "Findings", "Order"]
+__all__ = ["Findings", "Order", "ViewFiller"]
 
 # Of a name in its directory, and in the record of what the view was given.
 _NAME_BYTES = 192
@@ -67,7 +67,7 @@ class Findings:
     has_conflict: bool = False
 
 
-class Filler:
+class ViewFiller:
     """Carries out one request. Methods raise OSError and LocalError."""
 
     def __init__(
@@ -202,7 +202,7 @@ class Filler:
 
         large = record.large_files.get(file.name)
         if large is not None and self._stays_a_link(record, entry, file, large):
-            version = State(zlib.crc32(large.version_id), file.size_bytes, file.mtime_ns)
+            version = Version(zlib.crc32(large.version_id), file.size_bytes, file.mtime_ns)
             self._merge.add(path, NewLink(large.copy, LINK_MTIME_NS, version))
             self._elsewhere.append((path, file.size_bytes, file.mtime_ns))
             return

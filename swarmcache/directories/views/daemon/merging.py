@@ -19,8 +19,8 @@ from swarmcache.directories.logic.views import (
     DIRECTORY,
     GIVEN_DIRECTORY,
     Given,
-    State,
     Step,
+    Version,
     step_for,
 )
 from swarmcache.directories.records.given import DRAFT_NAME, encode_given
@@ -71,7 +71,7 @@ class SharedEntry(NamedTuple):
     is_copied: bool = False
 
     @property
-    def state(self) -> State:
+    def state(self) -> Version:
         return state_of(self.status)
 
 
@@ -83,11 +83,11 @@ class NewLink(NamedTuple):
 
     text: bytes
     mtime_ns: int
-    stands_for: State | None = None
+    stands_for: Version | None = None
 
     @property
-    def state(self) -> State:
-        return self.stands_for or State(zlib.crc32(self.text), len(self.text), self.mtime_ns)
+    def state(self) -> Version:
+        return self.stands_for or Version(zlib.crc32(self.text), len(self.text), self.mtime_ns)
 
 
 class Merge:
@@ -267,7 +267,7 @@ class Merge:
                     self._files.unlink(place)
             self._changes[path] = None
 
-    def _step(self, path: bytes, found: os.stat_result | None, shared: State | None) -> Step:
+    def _step(self, path: bytes, found: os.stat_result | None, shared: Version | None) -> Step:
         given = self._given.get(path)
         step = step_for(given, _state_in_view(found, given), shared)
         self.has_conflict |= step is Step.CONFLICT
@@ -326,7 +326,7 @@ class Merge:
             self._given.note_written(self._changes, view_fd)
 
 
-def _state_in_view(found: os.stat_result | None, given: Given | None) -> State | None:
+def _state_in_view(found: os.stat_result | None, given: Given | None) -> Version | None:
     """What the merge is told of an entry. A link that ``run`` has made is no change by the job."""
     if found is None:
         return None
@@ -335,8 +335,8 @@ def _state_in_view(found: os.stat_result | None, given: Given | None) -> State |
     return DIRECTORY if stat.S_ISDIR(found.st_mode) else state_of(found)
 
 
-def state_of(status: os.stat_result) -> State:
-    return State(status.st_ino, status.st_size, status.st_mtime_ns)
+def state_of(status: os.stat_result) -> Version:
+    return Version(status.st_ino, status.st_size, status.st_mtime_ns)
 
 
 class EntryMaker:

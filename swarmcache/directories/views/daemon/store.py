@@ -18,7 +18,7 @@ from swarmcache.directories.records.written import Role, roles_in
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.open_paths import paths_in_use
 from swarmcache.directories.store.user_files import UserFiles, is_directory
-from swarmcache.directories.views.daemon.filling import Filler, Findings, Order
+from swarmcache.directories.views.daemon.filling import Findings, Order, ViewFiller
 from swarmcache.directories.views.daemon.view import View, tops_of_killed, tops_of_views
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.rows import Replica
@@ -145,7 +145,7 @@ class Views:
             self._disk.visiting(user, "fill the view of a job") as files,
             self._disk.files(user) as shared,
         ):
-            return Filler(self._directory, view, files, shared, order).fill(paths)
+            return ViewFiller(self._directory, view, files, shared, order).fill(paths)
 
     def usage(self) -> list[Usage]:
         """For the space account: what each user's views are charged."""

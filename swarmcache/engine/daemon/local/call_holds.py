@@ -27,7 +27,7 @@ COPIES_PER_USER_MAX = 1 << 18
 RENEW_AFTER_S = 1.0
 
 
-class CallHold:
+class HeldCopies:
     """The copies that one call has asked for, whether they are cached yet or not."""
 
     def __init__(self, holds: CallHolds, uid: int, number: int, job: Job | None) -> None:
@@ -52,12 +52,12 @@ class CallHolds:
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
-        self._by_number: dict[tuple[int, int], CallHold] = {}  # by uid and the call's number
-        self._by_connection: dict[LocalConnection, CallHold] = {}
+        self._by_number: dict[tuple[int, int], HeldCopies] = {}  # by uid and the call's number
+        self._by_connection: dict[LocalConnection, HeldCopies] = {}
         self._copy_counts: Counter[int] = Counter()  # by uid
         self._lock = threading.Lock()  # guards the counts, and the copies of each hold
 
-    def join(self, connection: LocalConnection, number: int | None) -> CallHold | None:
+    def join(self, connection: LocalConnection, number: int | None) -> HeldCopies | None:
         """The hold of the call that a request names, which this connection now keeps alive.
 
         None if the request names no call, or if the call has no connection left.
@@ -71,15 +71,15 @@ class CallHolds:
 
         self._leave(connection)
         if hold is None:
-            hold = self._by_number[key] = CallHold(self, *key, connection.job)
+            hold = self._by_number[key] = HeldCopies(self, *key, connection.job)
         hold.connections.add(connection)
         self._by_connection[connection] = hold
         connection.carries_call = True
         connection.on_closed[self] = lambda: self._leave(connection)
         return hold
 
-    def add(self, hold: CallHold, copy_ids: Iterable[CopyId]) -> None:
-        """See ``CallHold.add``."""
+    def add(self, hold: HeldCopies, copy_ids: Iterable[CopyId]) -> None:
+        """See ``HeldCopies.add``."""
         with self._lock:
             if not hold.connections:
                 return

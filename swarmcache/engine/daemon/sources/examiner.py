@@ -26,7 +26,12 @@ from swarmcache.engine.wire.snapshot import DirectorySource
 from swarmcache.errors import SourceFailed, SourceUnreadable
 from swarmcache.system.clock import boot_uuid
 from swarmcache.system.files.attributes import own_account, rights_of
-from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
+from swarmcache.system.files.mount_table import (
+    LOCAL_FILE_SYSTEMS,
+    MountEntry,
+    MountTable,
+    find_mount,
+)
 from swarmcache.system.linux import O_PATH
 from swarmcache.system.logic.copy_modes import Account, CopyModes, Rights, needs_own_version
 from swarmcache.system.procfs import mount_id_of
@@ -77,7 +82,7 @@ class SourceDirectory:
 class _View:
     """What is derived from one mount table. ``storage`` caches ``_storage_of`` by directory."""
 
-    mounts: dict[bytes, Mount]
+    mounts: dict[bytes, MountEntry]
     identities: Identities
     storage: dict[bytes, tuple[str, FileSystem]]
 
@@ -278,7 +283,7 @@ class SourceExaminer:
             view.storage[key] = found
         return found
 
-    def _file_server(self, path: bytes, mount: Mount) -> str:
+    def _file_server(self, path: bytes, mount: MountEntry) -> str:
         """The name under which the tracker counts the slots for a real path."""
         file_server = self._config.file_server_for_path(path)
         if file_server is not None and mount.trusted:
@@ -324,7 +329,7 @@ def _check_source(
     fd: int,
     path: bytes,
     status: os.stat_result,
-    mounts: dict[bytes, Mount],
+    mounts: dict[bytes, MountEntry],
     client: Credentials | None,
 ) -> None:
     """Require a regular file that is open for reading, and that its path leads to it.
@@ -357,7 +362,7 @@ def check_name(
     fd: int,
     path: bytes,
     status: os.stat_result,
-    mounts: dict[bytes, Mount],
+    mounts: dict[bytes, MountEntry],
     client: Credentials | None = None,
 ) -> None:
     """Require that ``path`` leads to the open file in the daemon's mount namespace.
@@ -421,9 +426,9 @@ class Volumes:
     """
 
     def __init__(self) -> None:
-        self._has_unique_inodes: dict[Mount, bool] = {}
+        self._has_unique_inodes: dict[MountEntry, bool] = {}
 
-    def examine(self, mount: Mount) -> None:
+    def examine(self, mount: MountEntry) -> None:
         """Look at an NFS mount, unless that is done. May block on a slow file server."""
         if mount.fs_type not in _NFS or mount in self._has_unique_inodes:
             return
@@ -437,8 +442,8 @@ class Volumes:
             self._has_unique_inodes.clear()
         self._has_unique_inodes[mount] = links > 1
 
-    def of(self, mount: Mount) -> str:
-        """``Mount.volume``; empty for an NFS mount that is not known to have one. Never blocks."""
+    def of(self, mount: MountEntry) -> str:
+        """The mount's ``volume``; empty for NFS that is not known to have one. Never blocks."""
         if mount.fs_type in _NFS and not self._has_unique_inodes.get(mount):
             return ""
         return mount.volume

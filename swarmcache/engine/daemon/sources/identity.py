@@ -24,7 +24,7 @@ from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, origin_with_identity
 from swarmcache.engine.config import Config
 from swarmcache.engine.daemon.sources.mounts import warn_of_traffic
 from swarmcache.system.devices import device_number, generation_of
-from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS, SERVER_INODES, Mount
+from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS, SERVER_INODES, MountEntry
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class Identities:
         )
         self._devices: dict[int, str] = {}
 
-    def file_system(self, path: bytes, mount: Mount) -> FileSystem:
+    def file_system(self, path: bytes, mount: MountEntry) -> FileSystem:
         """The file system of a real path on this mount. Does no I/O."""
         warn_of_traffic(mount)
 
@@ -111,7 +111,7 @@ class Identities:
         return name
 
 
-def _is_on_a_server(mount: Mount) -> bool:
+def _is_on_a_server(mount: MountEntry) -> bool:
     """Whether the mount source names one file system for the whole cluster."""
     if mount.fs_type in LOCAL_FILE_SYSTEMS or mount.source == _BEEOND:
         return False

@@ -11,14 +11,14 @@ from functools import lru_cache
 
 from swarmcache.engine.config import Config
 from swarmcache.errors import LocalError, SourceUnreadable
-from swarmcache.system.files.mount_table import Mount, MountTable, find_mount
+from swarmcache.system.files.mount_table import MountEntry, MountTable, find_mount
 from swarmcache.values.file_servers import BUCKET_MOUNTS, file_server_of, traffic_warning
 
 log = logging.getLogger(__name__)
 
 
 @lru_cache(maxsize=1024)  # once per mount
-def warn_of_traffic(mount: Mount) -> None:
+def warn_of_traffic(mount: MountEntry) -> None:
     """Log a warning if reads from this mount cost its server more than their size."""
     if mount.fs_type in BUCKET_MOUNTS:
         log.warning("%s", traffic_warning(os.fsdecode(mount.point), mount.fs_type))
@@ -37,7 +37,7 @@ def misplaced_cache(directory: str) -> LocalError | None:
     return None
 
 
-def unmatched_file_servers(config: Config, mounts: Iterable[Mount]) -> list[str]:
+def unmatched_file_servers(config: Config, mounts: Iterable[MountEntry]) -> list[str]:
     """The ``[file_servers]`` entries without ``paths`` that apply to none of the mounts."""
     host = socket.gethostname()  # a local disk is named HOST:SOURCE
     matched = {

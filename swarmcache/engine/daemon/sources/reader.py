@@ -40,7 +40,7 @@ from swarmcache.engine.logic.read_sizes import (
 )
 from swarmcache.engine.wire.relay import is_bucket_path
 from swarmcache.errors import LeaseExpired, NoThread, SourceChanged, SourceFailed, SourceUnreadable
-from swarmcache.system.files.mount_table import Mount, MountTable, find_mount
+from swarmcache.system.files.mount_table import MountEntry, MountTable, find_mount
 from swarmcache.system.files.server_stat import server_stat
 from swarmcache.system.procfs import memory_limit_bytes
 from swarmcache.system.service.executor import BulkheadPool
@@ -258,7 +258,7 @@ class SourceReader:
         mount = self._mount_of(version.path)
         return None if mount is None else REOPEN_FLAGS.get(mount.fs_type)
 
-    def _mount_of(self, path: bytes) -> Mount | None:
+    def _mount_of(self, path: bytes) -> MountEntry | None:
         if is_bucket_path(path):
             return None
         try:

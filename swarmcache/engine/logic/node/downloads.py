@@ -309,7 +309,7 @@ class Downloads:
         if not isinstance(event, ev.PeerUnreachable):
             self._torrents.unreachable.reached(event.node, data_port=True)
         self.end_io(event.version_id, effects)
-        if isinstance(event, ev.ChunkCorrupt):
+        if isinstance(event, ev.ChunkMismatched):
             self._torrents.distrust(event.node, event.version_id, now_s, effects)
         fetching = self.wanted.get(event.version_id)
         if fetching is not None and fetching.download is not None:
@@ -333,11 +333,11 @@ class Downloads:
                     self._rotation.delivered(fetching, request, now_s)
                 case ev.SpanCut():
                     self._span_cut(fetching, download, event, now_s, effects)
-                case ev.ChunkCorrupt():
+                case ev.ChunkMismatched():
                     download.chunk_corrupt(event.chunk, event.node, now_s)
-                case ev.ChunkAbsent():
+                case ev.PeerLacksChunk():
                     download.chunk_absent(event.chunk, event.node, now_s)
-                case ev.PeerBusy():
+                case ev.PeerRefused():
                     download.peer_busy(event.chunk, event.node, now_s)
                     self._torrents.busy.answered(fetching, now_s)
                 case ev.PeerUnreachable():

@@ -29,7 +29,7 @@ from swarmcache.engine.wire.control import (
     LOADS_MAX,
     REPLICAS_MAX,
     DiskStatus,
-    Evictions,
+    EvictionReport,
     FailoverReport,
     Heartbeat,
     HeldLease,
@@ -107,7 +107,7 @@ class Session:
         self.fallbacks = dict.fromkeys(REASON_CODES, 0)
         self.recent_fallbacks = RecentFallbacks()
         self._fallbacks_due = False  # the tracker has not been told of some fallbacks yet
-        self.evictions = Evictions()
+        self.evictions = EvictionReport()
         # The last three counters as the current tracker knows them, and as the real tracker does.
         self._reported = self._reported_to_tracker = NodeIncrease(evictions=self.evictions)
 
@@ -319,7 +319,7 @@ class Session:
     def _take_increase(self) -> NodeIncrease:
         """Return what has been counted since the last report, and mark it as reported."""
         hit_bytes = self.hit_bytes  # read once, since other threads add to it
-        reported = self._reported.evictions or Evictions()
+        reported = self._reported.evictions or EvictionReport()
         increase = NodeIncrease(
             hit_bytes - self._reported.hit_bytes,
             self._unreported_fallbacks(),

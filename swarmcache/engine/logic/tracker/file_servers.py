@@ -28,7 +28,7 @@ IDLE_SERVERS_MAX = 256
 NamesServer = TypeVar("NamesServer", bound=HeldLease | HeldWrite | Join | WantWrite)
 
 
-class FileServer(Struct):
+class ServerRecord(Struct):
     """What the tracker knows of one file server."""
 
     ledger: SlotLedger
@@ -42,16 +42,16 @@ class FileServers:
     def __init__(self, slots_max: Callable[[str], int], statistics: TrackerStatistics) -> None:
         self._slots_max = slots_max
         self._statistics = statistics
-        self.active: dict[str, FileServer] = {}  # with tickets or leases, now or recently
-        self.idle: dict[str, FileServer] = {}  # all others, longest idle first
+        self.active: dict[str, ServerRecord] = {}  # with tickets or leases, now or recently
+        self.idle: dict[str, ServerRecord] = {}  # all others, longest idle first
 
-    def get(self, name: str) -> FileServer:
+    def get(self, name: str) -> ServerRecord:
         server = self.active.get(name) or self.idle.pop(name, None)
         if server is None:
             statistics = self._statistics.of_server(name)
             is_bucket = name.startswith(BUCKET_SERVER_PREFIX)
             ledger = SlotLedger(self._slots_max(name), statistics, limits_hung=not is_bucket)
-            server = FileServer(ledger, statistics)
+            server = ServerRecord(ledger, statistics)
         self.active[name] = server
         return server
 

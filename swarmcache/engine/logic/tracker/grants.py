@@ -23,14 +23,14 @@ from msgspec import Struct
 from swarmcache.chunks import mask_from_bytes, range_mask
 from swarmcache.engine.logic.tracker import events as ev
 from swarmcache.engine.logic.tracker.events import TrackerEffect
-from swarmcache.engine.logic.tracker.file_servers import FileServer, FileServers
+from swarmcache.engine.logic.tracker.file_servers import FileServers, ServerRecord
 from swarmcache.engine.logic.tracker.handover import LEASE_S, Handover
 from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
 from swarmcache.engine.logic.tracker.ranges import choose_range, least_busy
 from swarmcache.engine.logic.tracker.scans import TrackerScans
-from swarmcache.engine.logic.tracker.torrent_record import Member, Torrent
+from swarmcache.engine.logic.tracker.torrent_record import Member, TorrentRecord
 from swarmcache.engine.logic.tracker.torrents import STRANDED_REPORT_MAX_S, TrackerTorrents
-from swarmcache.engine.logic.tracker.writes import TrackerWrites, Write
+from swarmcache.engine.logic.tracker.writes import SlotWrite, TrackerWrites
 from swarmcache.engine.wire import control
 from swarmcache.values.ids import VersionId
 
@@ -133,7 +133,7 @@ class Grants:
             self.grant(name, now_s, effects)
 
     def grant_torrent(
-        self, torrent: Torrent | None, now_s: float, effects: list[TrackerEffect]
+        self, torrent: TorrentRecord | None, now_s: float, effects: list[TrackerEffect]
     ) -> None:
         """Grant after a change in this torrent, which may have a reader now."""
         if torrent is not None:
@@ -165,8 +165,8 @@ class Grants:
 
     def _lease(
         self,
-        server: FileServer,
-        torrent: Torrent,
+        server: ServerRecord,
+        torrent: TorrentRecord,
         name: str,
         chunks: int,
         user: str,
@@ -196,7 +196,7 @@ class Grants:
             name, control.Lease(lease_id, torrent.version_id, first, count, until_s), effects
         )
 
-    def _lease_write(self, write: Write, now_s: float, effects: list[TrackerEffect]) -> None:
+    def _lease_write(self, write: SlotWrite, now_s: float, effects: list[TrackerEffect]) -> None:
         node = self._nodes[write.node]
         lease_id = self._new_lease(node, now_s, effects)
         if not write.scan:
@@ -222,7 +222,7 @@ class Grants:
 
     # --- choosing a reader ------------------------------------------------------------------------
 
-    def _choose_reader(self, torrent: Torrent, now_s: float) -> tuple[str, int] | None:
+    def _choose_reader(self, torrent: TorrentRecord, now_s: float) -> tuple[str, int] | None:
         """Choose the next reader, and return it with the chunks that it may read.
 
         The chosen member moves to the back of the line; ``range_read`` moves it to the front again
@@ -243,14 +243,14 @@ class Grants:
         torrent.order.append(name)
         return name, torrent.unread_by(torrent.members[name])
 
-    def _in_idlest_racks(self, torrent: Torrent, names: Iterable[str]) -> list[str]:
+    def _in_idlest_racks(self, torrent: TorrentRecord, names: Iterable[str]) -> list[str]:
         """Those of these members whose racks have the fewest readers of this torrent."""
         of_rack = Counter(self._racks_of_readers(torrent))
         readers = {name: of_rack[torrent.partner_graph.rack_of(name)] for name in names}
         fewest = min(readers.values(), default=0)
         return [name for name in readers if readers[name] == fewest]
 
-    def _choose_stranded(self, torrent: Torrent, now_s: float) -> tuple[str, int] | None:
+    def _choose_stranded(self, torrent: TorrentRecord, now_s: float) -> tuple[str, int] | None:
         """The first stranded member that may read now, and the chunks that it may read."""
         for name in torrent.stranded:
             chunks = torrent.to_reread_by(name)
@@ -258,12 +258,12 @@ class Grants:
                 return name, chunks
         return None
 
-    def _can_reread(self, torrent: Torrent, name: str, now_s: float) -> bool:
+    def _can_reread(self, torrent: TorrentRecord, name: str, now_s: float) -> bool:
         member = torrent.members[name]
         admitted = self._servers.ledger(torrent.file_server).admits(name)
         return admitted and not member.reading and self._can_read(member, name, now_s)
 
-    def _able_to_read(self, torrent: Torrent, now_s: float) -> Iterator[str]:
+    def _able_to_read(self, torrent: TorrentRecord, now_s: float) -> Iterator[str]:
         """The candidate readers, in order. Hung nodes and untrusted members read only if no other
         member can, the latter for themselves, so that mutual distrust causes no deadlock.
 
@@ -296,7 +296,7 @@ class Grants:
         healthy = member.failures < READ_FAILURES_MAX
         return able and not member.paused and (healthy or member.failed_s + READ_AGAIN_S <= now_s)
 
-    def _racks_of_readers(self, torrent: Torrent) -> Iterator[str]:
+    def _racks_of_readers(self, torrent: TorrentRecord) -> Iterator[str]:
         """The rack of each current reader of this torrent."""
         for lease in self._servers.ledger(torrent.file_server).leases.values():
             if lease.ticket == torrent.version_id and lease.node in torrent.members:
@@ -480,13 +480,13 @@ class Grants:
             self._torrents.update_ticket(torrent)
         return True
 
-    def torrent_created(self, torrent: Torrent) -> None:
+    def torrent_created(self, torrent: TorrentRecord) -> None:
         """Tell a new torrent which of its chunks are being read under older leases."""
         for leased in self.ranges.values():
             if leased.version_id == torrent.version_id:
                 self._enter_range(torrent, leased)
 
-    def _enter_range(self, torrent: Torrent, leased: LeasedRange) -> None:
+    def _enter_range(self, torrent: TorrentRecord, leased: LeasedRange) -> None:
         """Mark an outstanding range as not unread. A range that does not fit the torrent's chunk
         size keeps its slot but is void."""
         if leased.first + leased.count > torrent.layout.chunk_count:

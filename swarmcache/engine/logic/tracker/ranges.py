@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from swarmcache.chunks import full_mask
 from swarmcache.engine.logic.groups import READ_MAX_BYTES
 from swarmcache.engine.logic.tracker.nodes import Node
-from swarmcache.engine.logic.tracker.torrent_record import Member, Torrent
+from swarmcache.engine.logic.tracker.torrent_record import Member, TorrentRecord
 from swarmcache.engine.wire.snapshot import PACK_MAX_BYTES
 from swarmcache.values.file_servers import BUCKET_SERVER_PREFIX
 
@@ -29,7 +29,12 @@ SLOW_FACTOR = 2.0
 
 
 def choose_range(
-    torrent: Torrent, reader: Member, unread: int, bytes_per_s: float, slots: int, downloads: int
+    torrent: TorrentRecord,
+    reader: Member,
+    unread: int,
+    bytes_per_s: float,
+    slots: int,
+    downloads: int,
 ) -> tuple[int, int]:
     """The first of the ``unread`` chunks, and how many to read from there.
 
@@ -61,16 +66,16 @@ def choose_range(
     return first, up_to_a_pack_end or count
 
 
-def _is_at_bucket(torrent: Torrent) -> bool:
+def _is_at_bucket(torrent: TorrentRecord) -> bool:
     return torrent.file_server.startswith(BUCKET_SERVER_PREFIX)
 
 
-def _is_alone_at_bucket(torrent: Torrent) -> bool:
+def _is_alone_at_bucket(torrent: TorrentRecord) -> bool:
     return _is_at_bucket(torrent) and len(torrent.members) == 1
 
 
 def _count_of_files(
-    torrent: Torrent, unread_count: int, bytes_per_s: float, slots: int, downloads: int
+    torrent: TorrentRecord, unread_count: int, bytes_per_s: float, slots: int, downloads: int
 ) -> int:
     """The length of a range of a file or group of files: the chunks that take ``RANGE_S``.
 
@@ -104,7 +109,7 @@ def _count_of_files(
 
 
 def _count_of_packs(
-    torrent: Torrent, reader: Member, unread_count: int, bytes_per_s: float, slots: int
+    torrent: TorrentRecord, reader: Member, unread_count: int, bytes_per_s: float, slots: int
 ) -> int:
     """The length of a range of packs: the chunks that take ``RANGE_MIN_S`` to read.
 

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 
 from swarmcache.engine.logic.eviction_figures import combined, describe_evictions
 from swarmcache.engine.logic.tracker.slot_ledger import LedgerWatch
-from swarmcache.engine.wire.control import Evictions, NodeIncrease, NodeTotals
+from swarmcache.engine.wire.control import EvictionReport, NodeIncrease, NodeTotals
 from swarmcache.engine.wire.status import ServerReport, Statistics
 from swarmcache.errors import REASON_CODES, known_reason_code
 
@@ -174,7 +174,7 @@ class TrackerStatistics:
         self._nodes_reported = NodeCounters()
         self._fallbacks: Counter[str] = Counter()
         self._fallbacks_reported: Counter[str] = Counter()
-        self._evictions = self._evictions_reported = Evictions()
+        self._evictions = self._evictions_reported = EvictionReport()
         self._files_by_holders: Counter[int] = Counter()
         self._replicas = 0
 
@@ -274,7 +274,7 @@ class TrackerStatistics:
         node_count: int,
         nodes: NodeCounters,
         fallbacks: Counter[str],
-        evictions: Evictions,
+        evictions: EvictionReport,
         servers: Mapping[str, ServerCounters],
     ) -> Statistics:
         files = self._files_by_holders.total()

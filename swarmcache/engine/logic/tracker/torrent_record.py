@@ -48,7 +48,7 @@ class Stranded(Struct):
     reported_s: float
 
 
-class Torrent(Struct):
+class TorrentRecord(Struct):
     """The nodes that hold or download one file version. All sets of chunks are bit masks."""
 
     version_id: VersionId

@@ -36,7 +36,7 @@ from swarmcache.engine.logic.tracker.nodes import TrackerNodes
 from swarmcache.engine.logic.tracker.partner_graph import PartnerGraph
 from swarmcache.engine.logic.tracker.ranges import has_kept_up
 from swarmcache.engine.logic.tracker.slot_ledger import SlotLedger
-from swarmcache.engine.logic.tracker.torrent_record import Member, Stranded, Torrent
+from swarmcache.engine.logic.tracker.torrent_record import Member, Stranded, TorrentRecord
 from swarmcache.engine.logic.waits import patience
 from swarmcache.engine.wire.control import (
     LOADS_MAX,
@@ -98,7 +98,7 @@ class TrackerTorrents:
         self._ledger = ledger
         self._holders = holders
         self._peers_max = peers_max
-        self._torrents: dict[VersionId, Torrent] = {}
+        self._torrents: dict[VersionId, TorrentRecord] = {}
         self._of_node: dict[str, set[VersionId]] = {}
         self._searches: dict[int, Search] = {}
         self._next_query_id = 1
@@ -107,16 +107,16 @@ class TrackerTorrents:
     def __len__(self) -> int:
         return len(self._torrents)
 
-    def __iter__(self) -> Iterator[Torrent]:
+    def __iter__(self) -> Iterator[TorrentRecord]:
         return iter(self._torrents.values())
 
-    def __getitem__(self, version_id: VersionId) -> Torrent:
+    def __getitem__(self, version_id: VersionId) -> TorrentRecord:
         return self._torrents[version_id]
 
-    def get(self, version_id: VersionId) -> Torrent | None:
+    def get(self, version_id: VersionId) -> TorrentRecord | None:
         return self._torrents.get(version_id)
 
-    def sorted(self) -> Iterator[Torrent]:
+    def sorted(self) -> Iterator[TorrentRecord]:
         return (torrent for _, torrent in sorted(self._torrents.items()))
 
     def among(self, version_ids: list[VersionId]) -> list[VersionId]:
@@ -133,13 +133,15 @@ class TrackerTorrents:
 
     # --- joining ----------------------------------------------------------------------------------
 
-    def create(self, message: Join, layout: ChunkLayout) -> Torrent:
+    def create(self, message: Join, layout: ChunkLayout) -> TorrentRecord:
         """Create a torrent, seeded with a sample of the version's holders."""
         version_id = message.version_id
         unread = full_mask(layout.chunk_count)
         partner_graph = PartnerGraph(self._rng, self._peers_max)
         users = {message.user: None}
-        torrent = Torrent(version_id, message.file_server, users, layout, unread, partner_graph)
+        torrent = TorrentRecord(
+            version_id, message.file_server, users, layout, unread, partner_graph
+        )
         torrent.pack_ends = mask_from_bytes(message.pack_ends or b"")
         self._torrents[version_id] = torrent
         chosen = sorted(self._holders(version_id))
@@ -150,7 +152,12 @@ class TrackerTorrents:
         return torrent
 
     def join(
-        self, torrent: Torrent, name: str, message: Join, now_s: float, effects: list[TrackerEffect]
+        self,
+        torrent: TorrentRecord,
+        name: str,
+        message: Join,
+        now_s: float,
+        effects: list[TrackerEffect],
     ) -> None:
         """Add a downloading member, or update one that joins again, with the chunks that it
         holds."""
@@ -191,7 +198,7 @@ class TrackerTorrents:
         self.update_ticket(torrent)
 
     def completed(
-        self, torrent: Torrent, name: str, now_s: float, effects: list[TrackerEffect]
+        self, torrent: TorrentRecord, name: str, now_s: float, effects: list[TrackerEffect]
     ) -> None:
         """A member finished its download, or another node announced a replica."""
         member = torrent.members.get(name)
@@ -211,7 +218,7 @@ class TrackerTorrents:
         else:
             self._dissolve(torrent)
 
-    def _download_ended(self, torrent: Torrent, name: str, download_s: float) -> None:
+    def _download_ended(self, torrent: TorrentRecord, name: str, download_s: float) -> None:
         """Note whether a member has kept up, unless there is no other download to compare with."""
         torrent.downloading -= 1
         is_alone = not torrent.downloading and torrent.fastest_s == math.inf
@@ -219,7 +226,7 @@ class TrackerTorrents:
         if not is_alone:
             self._nodes[name].has_kept_up = has_kept_up(download_s, torrent.fastest_s)
 
-    def _add_member(self, torrent: Torrent, name: str, *, complete: bool) -> Member:
+    def _add_member(self, torrent: TorrentRecord, name: str, *, complete: bool) -> Member:
         member = Member(can_read=False, complete=complete)
         torrent.members[name] = member
         torrent.downloading += not complete
@@ -234,7 +241,12 @@ class TrackerTorrents:
     # --- partners ---------------------------------------------------------------------------------
 
     def _introduce(
-        self, torrent: Torrent, name: str, effects: list[TrackerEffect], *, only_new: bool = False
+        self,
+        torrent: TorrentRecord,
+        name: str,
+        effects: list[TrackerEffect],
+        *,
+        only_new: bool = False,
     ) -> None:
         """Give a member new partners, and notify both sides of each pair, new or existing."""
         known = [] if only_new else sorted(torrent.partner_graph.of(name))
@@ -249,7 +261,9 @@ class TrackerTorrents:
             peers = Peers(torrent.version_id, part, torrent.layout.chunk_size_bytes)
             self._nodes.send(name, peers, effects)
 
-    def _link(self, torrent: Torrent, name: str, other: str, effects: list[TrackerEffect]) -> None:
+    def _link(
+        self, torrent: TorrentRecord, name: str, other: str, effects: list[TrackerEffect]
+    ) -> None:
         """Make two members partners, and notify ``other``."""
         torrent.partner_graph.link(name, other)
         self._nodes[name].met(other, self._peers_max)
@@ -262,7 +276,7 @@ class TrackerTorrents:
 
     def leave(
         self, version_id: VersionId, name: str, now_s: float, effects: list[TrackerEffect]
-    ) -> Torrent | None:
+    ) -> TorrentRecord | None:
         """Remove a node from a torrent. Returns None if it was not a member."""
         torrent = self._torrents.get(version_id)
         if torrent is None or name not in torrent.members:
@@ -286,7 +300,12 @@ class TrackerTorrents:
                 self._handle_reply(query_id, name, 0, now_s, effects)
 
     def _remove_member(
-        self, torrent: Torrent, name: str, orphaned: int, now_s: float, effects: list[TrackerEffect]
+        self,
+        torrent: TorrentRecord,
+        name: str,
+        orphaned: int,
+        now_s: float,
+        effects: list[TrackerEffect],
     ) -> None:
         """Remove a member and find new guardians for its chunks.
 
@@ -308,7 +327,9 @@ class TrackerTorrents:
                 self._introduce(torrent, other, effects, only_new=True)
         self.update_ticket(torrent)
 
-    def revoke(self, torrent: Torrent, cause: RangeFailed, effects: list[TrackerEffect]) -> None:
+    def revoke(
+        self, torrent: TorrentRecord, cause: RangeFailed, effects: list[TrackerEffect]
+    ) -> None:
         """The source has changed: make all downloading members discard their chunks.
 
         Replicas stay valid, because all of their chunks were read before the change.
@@ -319,7 +340,7 @@ class TrackerTorrents:
                 self._nodes.send(name, revoked, effects)
         self._dissolve(torrent)
 
-    def _dissolve(self, torrent: Torrent) -> None:
+    def _dissolve(self, torrent: TorrentRecord) -> None:
         del self._torrents[torrent.version_id]
         for user in torrent.users:
             self._ledger(torrent.file_server).withdraw(torrent.version_id, user)
@@ -337,7 +358,7 @@ class TrackerTorrents:
 
     # --- reads from the file server ---------------------------------------------------------------
 
-    def update_ticket(self, torrent: Torrent) -> None:
+    def update_ticket(self, torrent: TorrentRecord) -> None:
         """Queue or withdraw the torrent's ticket, depending on whether it has chunks to read."""
         ledger = self._ledger(torrent.file_server)
         for user in torrent.users:
@@ -346,7 +367,7 @@ class TrackerTorrents:
             else:
                 ledger.withdraw(torrent.version_id, user)
 
-    def pause_reading(self, name: str, message: PauseReading) -> Torrent | None:
+    def pause_reading(self, name: str, message: PauseReading) -> TorrentRecord | None:
         """Record whether a member takes leases. Returns None if it is not a member."""
         torrent = self._torrents.get(message.version_id)
         if torrent is None or name not in torrent.members:
@@ -354,7 +375,7 @@ class TrackerTorrents:
         torrent.members[name].paused = message.paused
         return torrent
 
-    def reading_begins(self, torrent: Torrent, name: str, chunks: int, now_s: float) -> None:
+    def reading_begins(self, torrent: TorrentRecord, name: str, chunks: int, now_s: float) -> None:
         """A member has a lease for chunks that were unread, or that it cannot get from peers."""
         torrent.members[name].reading += 1
         if chunks & ~torrent.unread & ~torrent.reread:
@@ -364,7 +385,7 @@ class TrackerTorrents:
         torrent.unread &= ~chunks
         self.update_ticket(torrent)
 
-    def reading_ends(self, torrent: Torrent, name: str, chunks: int, held: int) -> None:
+    def reading_ends(self, torrent: TorrentRecord, name: str, chunks: int, held: int) -> None:
         """A member released its lease for ``chunks``, of which it holds ``held``."""
         member = torrent.members.get(name)
         read = 0
@@ -382,7 +403,7 @@ class TrackerTorrents:
 
     def reading_ran_out(
         self,
-        torrent: Torrent,
+        torrent: TorrentRecord,
         name: str,
         chunks: int,
         granted_s: float,
@@ -403,7 +424,7 @@ class TrackerTorrents:
 
     def _take_over(
         self,
-        torrent: Torrent,
+        torrent: TorrentRecord,
         chunks: int,
         likely: list[str],
         now_s: float,
@@ -420,7 +441,7 @@ class TrackerTorrents:
             return
         self._search(torrent, chunks, likely, now_s, effects)
 
-    def _likely_holders(self, torrent: Torrent, name: str) -> list[str]:
+    def _likely_holders(self, torrent: TorrentRecord, name: str) -> list[str]:
         """The members to query for the chunks that ``name`` guarded."""
         partners = torrent.partner_graph.of(name)
         others: list[str] = []
@@ -434,7 +455,7 @@ class TrackerTorrents:
             others = self._rng.sample(others, min(len(others), QUERIED_MIN - len(partners)))
         return sorted(partners) + others
 
-    def _enlist_holder(self, torrent: Torrent, effects: list[TrackerEffect]) -> bool:
+    def _enlist_holder(self, torrent: TorrentRecord, effects: list[TrackerEffect]) -> bool:
         """Add another replica holder to the torrent. Returns whether there was one."""
         for name in sorted(self._holders(torrent.version_id)):
             if name not in torrent.members and not self._nodes[name].silent:
@@ -443,14 +464,14 @@ class TrackerTorrents:
                 return True
         return False
 
-    def _complete_member(self, torrent: Torrent) -> Member | None:
+    def _complete_member(self, torrent: TorrentRecord) -> Member | None:
         """A trusted, responsive member that has every chunk."""
         for name, member in torrent.members.items():
             if member.complete and member.trusted and not self._nodes[name].silent:
                 return member
         return None
 
-    def _orphan(self, torrent: Torrent, chunks: int) -> None:
+    def _orphan(self, torrent: TorrentRecord, chunks: int) -> None:
         """Assign unguarded chunks to a complete member, or else mark them unread."""
         member = self._complete_member(torrent)
         if member is not None:
@@ -465,7 +486,7 @@ class TrackerTorrents:
         now_s: float,
         effects: list[TrackerEffect],
         leased: int = 0,
-    ) -> Torrent | None:
+    ) -> TorrentRecord | None:
         """A member cannot get chunks: query their guardians, and introduce these to the member.
 
         ``leased``: the chunks that are being read. Returns None if it is not a member.
@@ -509,7 +530,7 @@ class TrackerTorrents:
         return torrent
 
     def _strand(
-        self, torrent: Torrent, name: str, wanted: int, unreachable: list[str], now_s: float
+        self, torrent: TorrentRecord, name: str, wanted: int, unreachable: list[str], now_s: float
     ) -> bool:
         """Queue a member for the wanted chunks whose guardians it cannot reach, if it can read.
 
@@ -532,7 +553,7 @@ class TrackerTorrents:
 
     def distrust(
         self, message: ReportCorrupt, now_s: float, effects: list[TrackerEffect]
-    ) -> Torrent | None:
+    ) -> TorrentRecord | None:
         """Handle a report of a corrupt chunk: in this torrent the sender no longer guards chunks,
         and reads only for itself.
 
@@ -558,7 +579,7 @@ class TrackerTorrents:
 
     def _search(
         self,
-        torrent: Torrent,
+        torrent: TorrentRecord,
         chunks: int,
         nodes: list[str],
         now_s: float,
@@ -577,7 +598,7 @@ class TrackerTorrents:
 
     def holding(
         self, name: str, message: Holding, now_s: float, effects: list[TrackerEffect]
-    ) -> Torrent | None:
+    ) -> TorrentRecord | None:
         """Handle a reply to a query. Returns None if the search no longer waits for it."""
         search = self._searches.get(message.query_id)
         if search is None or name not in search.waiting:
@@ -647,7 +668,7 @@ class TrackerTorrents:
             for version_id in version_ids:
                 assert name in self._torrents[version_id].members, "a stale membership entry"
 
-    def _check_torrent(self, torrent: Torrent, leased: int) -> None:
+    def _check_torrent(self, torrent: TorrentRecord, leased: int) -> None:
         known = torrent.unread | leased
         for query_id in torrent.searches:
             known |= self._searches[query_id].wanted

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from swarmcache.engine.logic.tracker.file_servers import FileServer
+from swarmcache.engine.logic.tracker.file_servers import ServerRecord
 from swarmcache.engine.logic.tracker.grants import Grants
 from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
 from swarmcache.engine.logic.tracker.replicas import TrackerReplicas
-from swarmcache.engine.logic.tracker.torrent_record import Torrent
+from swarmcache.engine.logic.tracker.torrent_record import TorrentRecord
 from swarmcache.engine.logic.tracker.torrents import TrackerTorrents
 from swarmcache.engine.logic.tracker.writes import TrackerWrites
 from swarmcache.engine.wire import status as doc
@@ -34,7 +34,7 @@ class TrackerView:
     statistics: doc.Statistics
     nodes: TrackerNodes
     torrents: TrackerTorrents
-    servers: Mapping[str, FileServer]
+    servers: Mapping[str, ServerRecord]
     replicas: TrackerReplicas
     writes: TrackerWrites
     grants: Grants
@@ -88,7 +88,7 @@ class TrackerView:
             "key_tags": node.key_tags,
         }
 
-    def _server_status(self, name: str, server: FileServer, now_s: float) -> doc.FileServer:
+    def _server_status(self, name: str, server: ServerRecord, now_s: float) -> doc.FileServer:
         return {
             "name": name,
             "slots_max": server.ledger.slots_max,
@@ -122,7 +122,7 @@ class TrackerView:
             "kind": "read", "version_id": version_id, "first": leased.first, "count": leased.count
         }  # fmt: skip
 
-    def _torrent_status(self, torrent: Torrent) -> doc.Torrent:
+    def _torrent_status(self, torrent: TorrentRecord) -> doc.Torrent:
         return {
             "version_id": torrent.version_id.hex(),
             "size_bytes": torrent.layout.size_bytes,

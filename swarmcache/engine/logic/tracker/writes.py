@@ -28,7 +28,7 @@ from swarmcache.engine.wire.control import WAITING_MAX, HeldWrite, WantWrite
 TURN_S = 10.0
 
 
-class Write(Struct):
+class SlotWrite(Struct):
     """A write that waits for a slot or has one."""
 
     write_id: bytes
@@ -51,20 +51,22 @@ class TrackerWrites:
     def __init__(self, ledger: Callable[[str], SlotLedger]) -> None:
         self._ledger = ledger
         # The first two hold the writes of connected nodes; ``_leases`` also those of lost nodes.
-        self._writes: dict[bytes, Write] = {}
-        self._by_node: dict[str, dict[bytes, Write]] = {}
-        self._leases: dict[int, Write] = {}
+        self._writes: dict[bytes, SlotWrite] = {}
+        self._by_node: dict[str, dict[bytes, SlotWrite]] = {}
+        self._leases: dict[int, SlotWrite] = {}
 
     def want(self, node: str, message: WantWrite) -> str | None:
         """Queue a write. Returns its file server, or None for a duplicate request."""
         if message.write_id in self._writes:
             return None
-        write = Write(message.write_id, node, message.file_server, message.user, scan=message.scan)
+        write = SlotWrite(
+            message.write_id, node, message.file_server, message.user, scan=message.scan
+        )
         self._add(write)
         self._ledger(write.file_server).enqueue(write.write_id, write.user, write.work)
         return write.file_server
 
-    def end(self, node: str, write_id: bytes) -> Write | None:
+    def end(self, node: str, write_id: bytes) -> SlotWrite | None:
         """Finish or cancel a write and return it, if it exists. The caller journals the end of its
         lease."""
         write = self._writes.get(write_id)
@@ -73,15 +75,15 @@ class TrackerWrites:
         self._drop(write)
         return write
 
-    def with_ticket(self, ticket: bytes) -> Write | None:
+    def with_ticket(self, ticket: bytes) -> SlotWrite | None:
         """The write with this ticket, or None for a torrent's ticket."""
         return self._writes.get(ticket)
 
-    def leased(self, lease_id: int) -> Write | None:
+    def leased(self, lease_id: int) -> SlotWrite | None:
         """The write with this lease, or None for a read lease."""
         return self._leases.get(lease_id)
 
-    def grant(self, write: Write, lease_id: int, now_s: float, until_s: float) -> None:
+    def grant(self, write: SlotWrite, lease_id: int, now_s: float, until_s: float) -> None:
         """Grant a free slot to a queued write."""
         ledger = self._ledger(write.file_server)
         ledger.grant(lease_id, write.write_id, write.node, write.user, until_s, write.work)
@@ -97,7 +99,7 @@ class TrackerWrites:
         """
         write = self._leases.get(held.lease_id)
         if write is None and earlier and held.write_id not in self._writes:
-            write = Write(held.write_id, node, held.file_server, held.user)
+            write = SlotWrite(held.write_id, node, held.file_server, held.user)
             ledger = self._ledger(write.file_server)
             ledger.adopt(held.lease_id, write.write_id, node, write.user, until_s, write.work)
             self._enter(write, held.lease_id, now_s)
@@ -130,7 +132,7 @@ class TrackerWrites:
         for write in self._of(node):
             self._remove(write)
 
-    def expire(self, write: Write) -> None:
+    def expire(self, write: SlotWrite) -> None:
         """Drop an expired lease. The holder has already stopped by its own clock."""
         assert write.lease_id is not None, "expired without a lease"
         if self._writes.get(write.write_id) is write:
@@ -159,19 +161,19 @@ class TrackerWrites:
             assert write.lease_id == lease_id, "a lease is indexed under the wrong id"
             assert lease_id in self._ledger(write.file_server).leases, "a lease without a slot"
 
-    def _of(self, node: str) -> list[Write]:
+    def _of(self, node: str) -> list[SlotWrite]:
         return list(self._by_node[node].values()) if node in self._by_node else []
 
-    def _enter(self, write: Write, lease_id: int, now_s: float) -> None:
+    def _enter(self, write: SlotWrite, lease_id: int, now_s: float) -> None:
         write.lease_id = lease_id
         write.since_s = now_s
         self._leases[lease_id] = write
 
-    def _add(self, write: Write) -> None:
+    def _add(self, write: SlotWrite) -> None:
         self._writes[write.write_id] = write
         self._by_node.setdefault(write.node, {})[write.write_id] = write
 
-    def _remove(self, write: Write) -> None:
+    def _remove(self, write: SlotWrite) -> None:
         """Withdraw a write's ticket, but keep its lease."""
         del self._writes[write.write_id]
         of_node = self._by_node[write.node]
@@ -180,12 +182,12 @@ class TrackerWrites:
             del self._by_node[write.node]
         self._ledger(write.file_server).withdraw(write.write_id, write.user)
 
-    def _drop(self, write: Write) -> None:
+    def _drop(self, write: SlotWrite) -> None:
         self._remove(write)
         if write.lease_id is not None:
             self._release(write)
 
-    def _release(self, write: Write) -> None:
+    def _release(self, write: SlotWrite) -> None:
         assert write.lease_id is not None, "released without a lease"
         del self._leases[write.lease_id]
         self._ledger(write.file_server).release(write.lease_id)

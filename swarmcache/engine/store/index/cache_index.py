@@ -26,7 +26,14 @@ from blake3 import blake3
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.database import Database
 from swarmcache.engine.store.index.outdated_marks import OutdatedMarks
-from swarmcache.engine.store.index.rows import USERS_MAX, Entry, Occupant, Replica, Surveyed, Trust
+from swarmcache.engine.store.index.rows import (
+    USERS_MAX,
+    ListedReplica,
+    Occupant,
+    Replica,
+    Surveyed,
+    Trust,
+)
 from swarmcache.engine.store.index.steady_clock import ClockReading
 from swarmcache.system.files.disk_calls import Durability, Stamp
 from swarmcache.values.batches import batches
@@ -214,7 +221,7 @@ class CacheIndex:
 
     def entries(
         self, below: bytes = b"/", *, name: str | None = None, uid: int | None = None
-    ) -> Iterator[list[Entry]]:
+    ) -> Iterator[list[ListedReplica]]:
         """The replicas whose source is ``below`` or under it, in pages.
 
         With ``name`` (and ``uid``), only those charged to that user, and no other users are listed.
@@ -230,7 +237,7 @@ class CacheIndex:
 
     def entries_between(
         self, first: bytes, end: bytes, *, name: str | None = None, uid: int | None = None
-    ) -> Iterator[list[Entry]]:
+    ) -> Iterator[list[ListedReplica]]:
         """``entries`` for the sources from ``first`` to just before ``end``, in bytewise order."""
         after: tuple[bytes, int] = (first, -1)
         while True:
@@ -241,7 +248,7 @@ class CacheIndex:
                 break
             after = (found[-1].replica.path, rows[-1][0])
 
-    def _charged_to(self, name: str, entries: list[Entry]) -> list[Entry]:
+    def _charged_to(self, name: str, entries: list[ListedReplica]) -> list[ListedReplica]:
         """The entries of a page that have a link, or that the user is charged for without one."""
         ids = [entry.replica.version_id for entry in entries if not entry.links]
         query = (
@@ -280,7 +287,7 @@ class CacheIndex:
             yield [Occupant(*row[1:]) for row in rows]
             after = rows[-1][0]
 
-    def entries_of(self, version_ids: Sequence[VersionId]) -> dict[CopyId, Entry]:
+    def entries_of(self, version_ids: Sequence[VersionId]) -> dict[CopyId, ListedReplica]:
         """The replicas among these, each with all its links and pins."""
         query = (
             f"SELECT r.rowid, {_COLUMNS},"  # noqa: S608 (constants)
@@ -647,10 +654,10 @@ class CacheIndex:
             version_id, path, chunk_size_bytes, stored_bytes, Trust(trust), stamp, *rest[4:]
         )
 
-    def _entry(self, row: tuple[Any, ...]) -> Entry:
+    def _entry(self, row: tuple[Any, ...]) -> ListedReplica:
         """Decode a row of ``_ENTRIES``."""
         links = [link.partition(":") for link in (row[-2] or "").split("/") if link]
-        return Entry(
+        return ListedReplica(
             self._replica(row[1:-2]),
             tuple(User(int(uid), name) for uid, _, name in links),
             tuple(int(uid) for uid in (row[-1] or "").split(",") if uid),

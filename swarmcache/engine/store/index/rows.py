@@ -57,7 +57,7 @@ class Replica:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ListedReplica:
     """One replica in a listing, with the users who have links and the uids that pinned it.
 
     At most ``USERS_MAX`` of each are listed. ``CacheListing`` sets ``root``, the cache directory,

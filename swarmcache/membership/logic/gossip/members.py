@@ -37,7 +37,7 @@ CHANGED_PART = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class MemberRecord:
     """This node's view of a node. ``profile`` and ``status`` are None until they are received.
 
     ``heard_at_s``: when the node made its latest known record, on our clock.
@@ -68,7 +68,7 @@ class Members:
 
     # --- for the daemon ---------------------------------------------------------------------------
 
-    def all(self, since_s: float) -> list[Member]:
+    def all(self, since_s: float) -> list[MemberRecord]:
         """This node, the members, and the nodes that recently died or left.
 
         A member without a record since ``since_s`` is shown as suspect. The last surviving node
@@ -81,7 +81,7 @@ class Members:
         """The number of other nodes that ``all`` shows as alive."""
         return sum(not self._is_suspected(index, since_s) for index in range(len(self._view)))
 
-    def live(self) -> list[Member]:
+    def live(self) -> list[MemberRecord]:
         """The other members, alive or suspect, whose profile is known."""
         view = self._view
         return [self._member(i) for i in range(len(view)) if view.profiles[i] is not None]
@@ -95,7 +95,7 @@ class Members:
         index = self._view.find(ring_id(node))
         return index >= 0 and self._view.profiles[index] is not None
 
-    def find(self, node: str) -> Member | None:
+    def find(self, node: str) -> MemberRecord | None:
         subject = ring_id(node)
         if subject == self._own.subject:
             return self._itself()
@@ -146,25 +146,25 @@ class Members:
             if gone.profile is not None and gone.claim.kind is RumourKind.DEAD
         ]
 
-    def _itself(self) -> Member:
+    def _itself(self) -> MemberRecord:
         own = self._own
-        return Member(own.profile, own.status, MemberState.ALIVE, own.made_s)
+        return MemberRecord(own.profile, own.status, MemberState.ALIVE, own.made_s)
 
-    def _member(self, index: int, since_s: float = -math.inf) -> Member:
+    def _member(self, index: int, since_s: float = -math.inf) -> MemberRecord:
         view = self._view
         suspected = self._is_suspected(index, since_s)
         state = MemberState.SUSPECT if suspected else MemberState.ALIVE
         status = read_body(view.body(index))
-        return Member(view.profiles[index], status, state, view.made_s[index])
+        return MemberRecord(view.profiles[index], status, state, view.made_s[index])
 
     def _is_suspected(self, index: int, since_s: float) -> bool:
         return bool(self._view.suspected[index]) or self._view.made_s[index] < since_s
 
 
-def _former_member(gone: Tombstone) -> Member:
+def _former_member(gone: Tombstone) -> MemberRecord:
     state = MemberState.LEFT if gone.claim.kind is RumourKind.LEFT else MemberState.DEAD
     status = None if gone.body is None else read_body(gone.body)
-    return Member(gone.profile, status, state, gone.made_s)
+    return MemberRecord(gone.profile, status, state, gone.made_s)
 
 
 class LocalRecord:

@@ -138,7 +138,7 @@ SLEPT_S = 1.0
 assert RECORD_AGE_MAX_S > HUNG_PERIODS * PERIOD_MAX_S
 
 
-class Gossip:
+class GossipState:
     """The gossip state of one node. Feed it ``TimePassed`` first.
 
     ``epoch``: the incarnation number, which must grow with each restart, such as milliseconds since

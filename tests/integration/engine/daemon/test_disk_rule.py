@@ -36,7 +36,7 @@ import pytest
 from swarmcache import Client
 from swarmcache.engine.client import cache_client
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
-from swarmcache.engine.wire.local import CachedFile, Ls
+from swarmcache.engine.wire.local import FileListed, Ls
 from testbed.box import wait_until
 from testbed.fork_server import Forked
 from tests.support.job_claims import Claims
@@ -287,7 +287,7 @@ class History:
         return list(cache_client.ask(self.client.connections, Ls(**options)))
 
     def _copies(self, **options):
-        return [row for row in self._ls(**options) if isinstance(row, CachedFile)]
+        return [row for row in self._ls(**options) if isinstance(row, FileListed)]
 
     def settle(self):
         """Wait until the node is quiet, and check rules 3 to 5 and 8 to 10."""

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.engine.client.answers import Answer, Progress
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.daemon.local import listener as module
 from swarmcache.engine.daemon.local.listener import check_passed, passed_socket
 from swarmcache.errors import LocalError
@@ -31,7 +31,7 @@ def local(tmp_path: Path) -> Iterator[LocalDaemons]:
         yield local
 
 
-def ask_in_vain(jobs: ThreadPoolExecutor, client: Client, path: Path) -> Future[Answer]:
+def ask_in_vain(jobs: ThreadPoolExecutor, client: BaseClient, path: Path) -> Future[Answer]:
     """A request that the daemon has accepted but cannot answer without a tracker."""
     waits = threading.Event()
 
@@ -51,7 +51,7 @@ def test_no_job_notices_that_the_daemon_is_restarted(local: LocalDaemons, tmp_pa
     held = local.hold_socket()
     path = held.getsockname()
     os.chmod(path, 0o640)
-    with ThreadPoolExecutor() as jobs, Client(path) as client:
+    with ThreadPoolExecutor() as jobs, BaseClient(path) as client:
         former = local.start_daemon(settings=PATIENT, held=held)
         asked_before = ask_in_vain(jobs, client, tmp_path / "first")
         former.end()
@@ -75,7 +75,7 @@ def test_without_socket_activation_a_stop_ends_all_waiting_requests(
 ) -> None:
     (tmp_path / "file").write_text("content")
     node = local.start_daemon(settings=PATIENT)
-    with ThreadPoolExecutor() as jobs, Client(bytes(node.socket)) as client:
+    with ThreadPoolExecutor() as jobs, BaseClient(bytes(node.socket)) as client:
         asked = ask_in_vain(jobs, client, tmp_path / "file")
         node.end()
 
@@ -89,7 +89,7 @@ def test_a_daemon_that_cannot_start_keeps_no_job_waiting(
 ) -> None:
     (tmp_path / "no directory").touch()
     held = local.hold_socket()
-    with ThreadPoolExecutor() as jobs, Client(held.getsockname()) as client:
+    with ThreadPoolExecutor() as jobs, BaseClient(held.getsockname()) as client:
         asked = jobs.submit(client.get, tmp_path / "no directory")
         for _ in range(3):
             with pytest.raises(EndedEarly):

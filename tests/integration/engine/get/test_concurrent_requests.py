@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.messages import get_line
 from swarmcache.engine.client.local_socket import Connection, request_line
 from testbed.box import wait_until
@@ -53,7 +53,7 @@ def test_a_late_old_version_does_not_replace_the_new_one(
     local.start_daemon("b", shared).get(source)
     node = local.start_daemon("a", f'{shared}[transfer]\ndownload_rate_max = "4MiB"\n')
     late = ask(node, source)
-    with Client(bytes(node.socket)) as client:
+    with BaseClient(bytes(node.socket)) as client:
         wait_until(lambda: client.status()["node"]["downloads"], PATIENCE_S, "the old version")
         (tmp_path / "beside").write_bytes(b"new")
         (tmp_path / "beside").rename(source)
@@ -84,7 +84,7 @@ def test_a_file_rewritten_within_one_mtime_tick_is_cached_in_its_final_state(
         os.utime(source, ns=(time_ns, time_ns))
 
     write(b"first")
-    with Client(bytes(node.socket)) as client, ThreadPoolExecutor(1) as threads:
+    with BaseClient(bytes(node.socket)) as client, ThreadPoolExecutor(1) as threads:
         early = threads.submit(client.get, source, strict=True)
         wait_until(
             lambda: early.done() or client.status()["node"]["downloads"],
@@ -105,7 +105,7 @@ def test_a_client_that_disconnects_during_the_lookup_does_not_affect_others(
     source.write_bytes(b"content")
     # The daemon checks for a disconnect only after it has handled all requests.
     ask(node, source, 1000 * request_line("release", hold=1)).close()
-    with Client(bytes(node.socket)) as client:
+    with BaseClient(bytes(node.socket)) as client:
         client.get(source, strict=True)
     assert "Traceback" not in node.said()
 
@@ -116,7 +116,7 @@ def test_a_source_that_is_replaced_before_the_daemon_looks_at_it_is_cached_as_it
     node = local.start_daemon()
     source = tmp_path / "source"
     source.write_bytes(b"old")
-    with Client(bytes(node.socket)) as client, ThreadPoolExecutor(1) as threads:
+    with BaseClient(bytes(node.socket)) as client, ThreadPoolExecutor(1) as threads:
         node.process.send_signal(signal.SIGSTOP)
         asked = threads.submit(client.get, source, strict=True)
         wait_until(lambda: has_open(source), PATIENCE_S, "the client to open it")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files import exchanges
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap
@@ -25,7 +25,7 @@ def node(tmp_path_factory):
 
 @pytest.fixture
 def client(node):
-    with Client(bytes(node.socket)) as client:
+    with BaseClient(bytes(node.socket)) as client:
         yield client
 
 

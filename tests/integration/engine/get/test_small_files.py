@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files import exchanges
 from swarmcache.engine.client.files.messages import look_up_line
 from swarmcache.engine.client.files.source import open_source
@@ -46,7 +46,7 @@ class Pair:
 
     def get(self, node: LocalNode) -> list[Answer]:
         """Get all files, and check that each is cached and correct."""
-        with Client(bytes(node.socket)) as client:
+        with BaseClient(bytes(node.socket)) as client:
             answers = client.get_many(self.files, strict=True)
         for file, answer in zip(self.files, answers, strict=True):
             assert Path(answer).read_bytes() == file.read_bytes()
@@ -101,7 +101,7 @@ def test_a_client_that_disconnects_leaks_no_file_descriptors(pair: Pair) -> None
     pid = pair.cold.process.pid
     before = len(open_descriptors(pid))
     sources = [open_source(bytes(file)) for file in pair.files[:LOOK_UP_FILES]]
-    with Client(bytes(pair.cold.socket)) as client:
+    with BaseClient(bytes(pair.cold.socket)) as client:
         connection, _ = client.connections.send(
             look_up_line(len(sources), None), *(source.fd for source in sources)
         )
@@ -122,7 +122,7 @@ def test_a_holder_that_dies_does_not_block_the_client(pair: Pair) -> None:
 
 def test_concurrent_clients_share_one_transfer(pair: Pair) -> None:
     pair.get(pair.holder)
-    with Client(bytes(pair.cold.socket)) as one, Client(bytes(pair.cold.socket)) as two:
+    with BaseClient(bytes(pair.cold.socket)) as one, BaseClient(bytes(pair.cold.socket)) as two:
         first, second = one.get_all(map(bytes, pair.files)), two.get_all(map(bytes, pair.files))
         for file, a, b in zip(pair.files, first, second, strict=True):
             assert a.cached and a == b and Path(a).read_bytes() == file.read_bytes()
@@ -145,7 +145,7 @@ def test_copies_survive_a_daemon_restart(pair: Pair, tmp_path: Path) -> None:
 def test_single_gets_come_from_the_peer_and_become_durable(pair: Pair) -> None:
     pair.get(pair.holder)
 
-    with Client(bytes(pair.cold.socket)) as client:
+    with BaseClient(bytes(pair.cold.socket)) as client:
         for file in pair.files[:10]:
             answer = client.get(file, strict=True)
             assert Path(answer).read_bytes() == file.read_bytes()

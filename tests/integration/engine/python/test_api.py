@@ -29,7 +29,7 @@ from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.files import source as source_module
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.directories import Done, Tick
-from swarmcache.engine.wire.local import LOOK_UP_MAX, Cached, Get, Outcome, Pin, Rm, Unpin
+from swarmcache.engine.wire.local import LOOK_UP_MAX, Cached, FileOutcome, Get, Pin, Rm, Unpin
 from swarmcache.engine.wire.local import Answer as DaemonAnswer
 from testbed.box import wait_until
 from tests.support.descriptors import has_open, open_descriptors, opened_since
@@ -274,7 +274,7 @@ def test_concurrent_jobs_update_a_changed_directory(node: LocalNode, tmp_path: P
 
 def done(client: swarmcache.Client, request: Pin | Unpin | Rm) -> bool:
     replies = ask(client.connections, request)
-    return {each.done for each in replies if isinstance(each, Outcome)} == {True}
+    return {each.done for each in replies if isinstance(each, FileOutcome)} == {True}
 
 
 def test_an_update_follows_the_source_but_keeps_the_pin_and_files_that_jobs_added(

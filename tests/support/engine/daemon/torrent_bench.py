@@ -8,7 +8,7 @@ from swarmcache.chunks import ChunkLayout, mask_to_bytes
 from swarmcache.engine.logic.tracker.events import SendMessage, TrackerEffect
 from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
 from swarmcache.engine.logic.tracker.slot_ledger import SlotLedger
-from swarmcache.engine.logic.tracker.torrent_record import Torrent
+from swarmcache.engine.logic.tracker.torrent_record import TorrentRecord
 from swarmcache.engine.logic.tracker.torrents import QUERY_S, TrackerTorrents
 from swarmcache.engine.wire.control import DiskStatus, Holding, Join, NodeAddress, Query
 
@@ -37,7 +37,7 @@ class Bench:
         self._names: dict[int, str] = {}
 
     @property
-    def torrent(self) -> Torrent:
+    def torrent(self) -> TorrentRecord:
         return self.torrents[FILE]
 
     def connect(self, *names: str) -> None:

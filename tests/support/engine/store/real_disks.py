@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.errors import DaemonUnavailable
 from swarmcache.tools.demo.processes import Program
 from testbed.box import wait_until
@@ -65,7 +65,7 @@ class Node:
         return errors[0]
 
     def status(self) -> dict[str, Any]:
-        with Client(bytes(self.socket)) as client:
+        with BaseClient(bytes(self.socket)) as client:
             return client.status()
 
     def wait_for(self, condition: Callable[[dict[str, Any]], object], what: str) -> None:

@@ -47,7 +47,7 @@ def read(directory, pack, gate=lambda: math.inf, step=lambda: None):
 def test_a_pack_joins_its_files_also_those_behind_links(tmp_path, entries, file_system):
     entries[1] = replace(entries[1], name=b"link", source=bytes(tmp_path / "1"), inode=0)
 
-    assert read(tmp_path, packs.Pack(entries)) == CONTENT
+    assert read(tmp_path, packs.PackReading(entries)) == CONTENT
     assert not has_open(*tmp_path.iterdir())
 
 
@@ -58,7 +58,7 @@ def test_a_file_that_differs_from_the_scan_is_named(tmp_path, entries, file_syst
         scanned[position] = replace(entries[position], **{mark: 99})
 
         with pytest.raises(SourceChanged, match=f"'{position}' in it changed"):
-            read(tmp_path, packs.Pack(scanned))
+            read(tmp_path, packs.PackReading(scanned))
 
 
 @pytest.mark.parametrize("position", range(FILES))
@@ -72,11 +72,11 @@ def test_on_nfs4_the_server_confirms_each_file_after_the_read(
     monkeypatch.setattr(packs, "refresh_attributes", learn_of_change)
 
     with pytest.raises(SourceChanged, match=f"'{position}' in it changed"):
-        read(tmp_path, packs.Pack(entries))
+        read(tmp_path, packs.PackReading(entries))
 
 
 def test_on_nfs4_the_confirmation_needs_the_slot_too(tmp_path, entries, nfs4):
-    pack = packs.Pack(entries)
+    pack = packs.PackReading(entries)
 
     def gate():
         if not pack.unread:
@@ -88,7 +88,7 @@ def test_on_nfs4_the_confirmation_needs_the_slot_too(tmp_path, entries, nfs4):
 
 
 def test_a_pack_reports_its_progress(tmp_path, entries):
-    pack, unread = packs.Pack(entries), []
+    pack, unread = packs.PackReading(entries), []
 
     read(tmp_path, pack, step=lambda: unread.append(len(pack.unread)))
 
@@ -106,7 +106,7 @@ def test_a_pack_waits_for_the_clock_tick_of_its_newest_file(
     scanned[position] = replace(entries[position], ctime_ns=now_ns)
 
     with pytest.raises(SourceChanged):  # since these times are made up
-        read(tmp_path, packs.Pack(scanned))
+        read(tmp_path, packs.PackReading(scanned))
 
     assert sum(waits_s) >= 1
 
@@ -126,4 +126,4 @@ def test_a_write_during_the_read_of_any_file_is_noticed(
     monkeypatch.setattr(pool, "THREAD_SLICE_S", 0)  # as with a slow server: one file per slice
 
     with pytest.raises(SourceChanged, match=f"'{position}' in it changed"):
-        read(tmp_path, packs.Pack(entries))
+        read(tmp_path, packs.PackReading(entries))

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from swarmcache.directories.daemon.channel import Channel, Inbox
+from swarmcache.directories.daemon.channel import ClientChannel, Inbox
 from swarmcache.engine.wire.directories import (
     HEADER,
     GetFiles,
@@ -32,7 +32,7 @@ async def test_only_a_node_that_reads_alone_gets_further_threads(is_alone, furth
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     leases = SimpleNamespace(may_read=lambda *_: True)
-    channel = Channel(ours, SimpleNamespace(leases=leases, reads_alone=lambda _: is_alone))
+    channel = ClientChannel(ours, SimpleNamespace(leases=leases, reads_alone=lambda _: is_alone))
     channel.further_threads = 96
 
     with theirs:
@@ -54,7 +54,7 @@ async def test_only_a_node_that_reads_alone_gets_further_threads(is_alone, furth
 async def test_a_reply_is_received_only_within_the_limit_on_receivers():
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
-    channel = Channel(ours, SimpleNamespace(leases=SimpleNamespace(may_read=None)))
+    channel = ClientChannel(ours, SimpleNamespace(leases=SimpleNamespace(may_read=None)))
     asked = asyncio.Event()
 
     class Receivers(asyncio.Semaphore):

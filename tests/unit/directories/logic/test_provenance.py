@@ -4,14 +4,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.directories.logic.provenance import Provenance, State, provenance_of
+from swarmcache.directories.logic.provenance import EntryState, Provenance, provenance_of
 from swarmcache.values.locations import LINK_MTIME_NS
 
 MTIME_NS = 1_700_000_000_123_456_789
-ROW = State(5, MTIME_NS, inode=7)
+ROW = EntryState(5, MTIME_NS, inode=7)
 REBOOTED = ROW._replace(predates_boot=True)
-ENTRY = State(5, MTIME_NS)
-LINK_ENTRY = State(link_text=b"target")
+ENTRY = EntryState(5, MTIME_NS)
+LINK_ENTRY = EntryState(link_text=b"target")
 
 
 @pytest.mark.parametrize(
@@ -23,12 +23,12 @@ LINK_ENTRY = State(link_text=b"target")
         (ROW._replace(inode=8), [ROW], Provenance.JOB),
         (ROW._replace(size_bytes=6), [ROW, ENTRY], Provenance.JOB),
         (ROW._replace(mtime_ns=MTIME_NS - 1), [ROW, ENTRY], Provenance.JOB),
-        (State(0, LINK_MTIME_NS), [LINK_ENTRY], Provenance.JOB),
-        (State(6, 1, 7, b"target"), [LINK_ENTRY], Provenance.LINK),
-        (State(5, 1, 7, b"other"), [LINK_ENTRY, ENTRY], Provenance.JOB),
-        (State(5, MTIME_NS, 9, b"../../large"), [ENTRY], Provenance.LINK),
-        (State(5, LINK_MTIME_NS, 9, b"alias"), [], Provenance.LINK),
-        (State(6, 1, 7, b"target"), [ENTRY, LINK_ENTRY], Provenance.LINK),
+        (EntryState(0, LINK_MTIME_NS), [LINK_ENTRY], Provenance.JOB),
+        (EntryState(6, 1, 7, b"target"), [LINK_ENTRY], Provenance.LINK),
+        (EntryState(5, 1, 7, b"other"), [LINK_ENTRY, ENTRY], Provenance.JOB),
+        (EntryState(5, MTIME_NS, 9, b"../../large"), [ENTRY], Provenance.LINK),
+        (EntryState(5, LINK_MTIME_NS, 9, b"alias"), [], Provenance.LINK),
+        (EntryState(6, 1, 7, b"target"), [ENTRY, LINK_ENTRY], Provenance.LINK),
         (ROW, [ROW._replace(link_text=b"target")], Provenance.JOB),
         (ROW._replace(size_bytes=4), [ROW], Provenance.JOB),
         (REBOOTED._replace(size_bytes=4), [ROW], Provenance.COPY),
@@ -43,7 +43,7 @@ def test_an_entry_is_ours_only_if_a_record_describes_it(found, recorded, expecte
 
 @given(st.integers(0), st.integers(LINK_MTIME_NS + 1), st.binary(max_size=1))
 def test_an_unrecorded_entry_is_the_jobs_unless_the_job_cannot_have_made_it(size, mtime_ns, text):
-    found = State(size, mtime_ns, 7, text)
+    found = EntryState(size, mtime_ns, 7, text)
 
     assert provenance_of(found, [], is_protected=False) is Provenance.JOB
     assert provenance_of(found, [], is_protected=True) is not Provenance.JOB

@@ -72,7 +72,7 @@ class Request:
     def attempt(self, result, error):
         careful = self.scan(result)
         self.plan()
-        self.apply(ev.Failed(error))
+        self.apply(ev.OperationFailed(error))
         return careful
 
 
@@ -103,9 +103,9 @@ def test_without_room_the_directories_behind_links_are_given_up_first():
     for originals in ([], [b"linked"]):
         request.load()
         assert [each.name for each in request.last.snapshot.originals] == originals
-        request.apply(ev.Failed(refusal))
+        request.apply(ev.OperationFailed(refusal))
 
-    assert request.last == ev.Answer(refusal)
+    assert request.last == ev.Conclude(refusal)
 
 
 def test_without_room_ever_smaller_portions_are_tried():
@@ -116,7 +116,7 @@ def test_without_room_ever_smaller_portions_are_tried():
     for size_gib in (40, 19, 9, 4, 2):
         request.load()
         assert request.last.snapshot.size_bytes >> 30 == size_gib
-        request.apply(ev.Failed(NoSpace("no inodes")))
+        request.apply(ev.OperationFailed(NoSpace("no inodes")))
 
     assert request.last.error.size_bytes >> 30 == 40
 
@@ -125,7 +125,7 @@ def test_a_snapshot_that_no_peer_sends_is_scanned_again():
     request = Request()
     request.apply(ev.SnapshotFound(replace(scanned(), data=None)), ev.CopyMissing())
     request.now_s = 9.0
-    request.apply(ev.Failed(NotCached("stalled")))
+    request.apply(ev.OperationFailed(NotCached("stalled")))
 
     assert request.last == ev.FindSnapshot(9.0)
 
@@ -160,7 +160,7 @@ def test_a_prefetch_leaves_large_files_and_does_not_scan_again():
     staged.plan([LARGE]), failed.plan([LARGE])
 
     staged.apply(ev.SegmentFilled(0, from_peers_bytes=1))
-    failed.apply(ev.Failed(SourceChanged("a later scan has updated the copy")))
+    failed.apply(ev.OperationFailed(SourceChanged("a later scan has updated the copy")))
 
     assert staged.last == ev.Commit(stage=True)
     assert "changed since it was scanned: a later scan" in str(failed.last.error)
@@ -179,7 +179,7 @@ def test_requests_share_the_memory_for_packs_and_none_waits_for_another():
     assert 0 < min(taken) <= max(taken) <= REQUEST_MAX_BYTES
     assert budget.used_bytes <= DAEMON_MAX_BYTES + 3 * PACK_MAX_BYTES
     for request in requests:
-        request.apply(ev.Failed(NotCached("withdrawn")))
+        request.apply(ev.OperationFailed(NotCached("withdrawn")))
     assert budget.used_bytes == 0
 
 

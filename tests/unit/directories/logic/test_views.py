@@ -7,17 +7,17 @@ from swarmcache.directories.logic.views import (
     DIRECTORY,
     GIVEN_DIRECTORY,
     Given,
-    State,
     Step,
+    Version,
     step_for,
 )
 
 small = st.integers(1, 2)
-states = st.none() | st.just(DIRECTORY) | st.builds(State, small, small, small)
+states = st.none() | st.just(DIRECTORY) | st.builds(Version, small, small, small)
 gifts = st.none() | st.just(GIVEN_DIRECTORY) | st.builds(Given, small, small, small, small)
 
 GIVEN = Given(inode=1, size_bytes=5, mtime_ns=100, source=1)
-EDITED, NEWER = State(1, 9, 200), State(2, 7, 300)
+EDITED, NEWER = Version(1, 9, 200), Version(2, 7, 300)
 
 
 @for_all(gifts, states, states)

@@ -12,7 +12,7 @@ from swarmcache.directories.store.building.local_files import LocalFiles
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.relay import bucket_path
 from swarmcache.engine.wire.snapshot import Segment
-from swarmcache.system.files.mount_table import Mount
+from swarmcache.system.files.mount_table import MountEntry
 from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store
 from tests.support.directories.local_files import FILES, ROOT, edit, only
 
@@ -193,12 +193,12 @@ def test_files_behind_links_are_found_at_their_targets(open_cache, is_linked_fir
 @pytest.mark.parametrize(
     ("first", "second", "is_found"),
     [
-        (Mount(b"/a", "nfs4", "server:/a"), Mount(b"/a", "nfs4", "server:/a"), True),
-        (Mount(b"/a", "nfs4", "server:/a"), Mount(b"/a", "nfs4", "server:/b"), False),
-        (Mount(b"/a", "beegfs", "nodev"), Mount(b"/b", "beegfs", "nodev"), False),
-        (*[Mount(b"/a", "btrfs", "/dev/sda")] * 2, False),
-        (*[Mount(b"/a", "squashfs", "/dev/loop0")] * 2, False),
-        (*[Mount(b"/a", "fuse.glusterfs", "server:/a", uid=ME.uid + 1)] * 2, False),
+        (MountEntry(b"/a", "nfs4", "server:/a"), MountEntry(b"/a", "nfs4", "server:/a"), True),
+        (MountEntry(b"/a", "nfs4", "server:/a"), MountEntry(b"/a", "nfs4", "server:/b"), False),
+        (MountEntry(b"/a", "beegfs", "nodev"), MountEntry(b"/b", "beegfs", "nodev"), False),
+        (*[MountEntry(b"/a", "btrfs", "/dev/sda")] * 2, False),
+        (*[MountEntry(b"/a", "squashfs", "/dev/loop0")] * 2, False),
+        (*[MountEntry(b"/a", "fuse.glusterfs", "server:/a", uid=ME.uid + 1)] * 2, False),
     ],
 )
 def test_a_large_file_has_other_names_only_on_one_volume(open_cache, first, second, is_found):

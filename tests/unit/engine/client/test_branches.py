@@ -37,7 +37,7 @@ def test_parts_share_few_threads_and_report_to_the_caller(monkeypatch, count):
 
 
 def test_a_call_knows_that_its_branches_await_the_daemon():
-    call = threads.Call()
+    call = threads.CallState()
     arrivals = SimpleNamespace(poll=lambda _: [threading.get_ident() in call.awaiting_daemon])
 
     assert all(call.run_here(run, lambda _: threads.await_daemon(arrivals, 0)))

@@ -26,7 +26,7 @@ from swarmcache.engine.client import daemon_client as client_module
 from swarmcache.engine.client import holds as held
 from swarmcache.engine.client import local_socket
 from swarmcache.engine.client.answers import Answer, Progress
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files import exchanges, messages
 from swarmcache.engine.client.files.exchanges import REQUESTS_MAX, Exchanges
 from swarmcache.engine.client.files.source import open_source
@@ -74,7 +74,7 @@ def daemon(run_dir: Path, tmp_path: Path) -> Iterator[ScriptedDaemon]:
 
 
 def get(daemon: ScriptedDaemon, path: Path | str | bytes, timeout_s: float | None = None) -> Answer:
-    with Client(bytes(daemon.path)) as client:
+    with BaseClient(bytes(daemon.path)) as client:
         return client.get(path, timeout_s)
 
 
@@ -103,7 +103,7 @@ def test_the_answer_is_the_path_of_a_copy_made_through_the_descriptor(
 def test_the_second_answer_is_a_hit_over_the_same_connection(
     daemon: ScriptedDaemon, source: Path
 ) -> None:
-    with Client(bytes(daemon.path)) as client:
+    with BaseClient(bytes(daemon.path)) as client:
         first, second = client.get(source), client.get(str(source))
 
     assert (first.hit, second.hit) == (False, True)
@@ -160,7 +160,7 @@ def test_progress_is_reported_during_the_transfer(run_dir: Path, source: Path) -
         yield Original("later")
 
     seen: list[Progress] = []
-    with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         client.get(source, on_progress=seen.append)
 
     (progress,) = seen
@@ -175,7 +175,7 @@ def test_the_last_progress_report_is_complete(run_dir: Path, tmp_path: Path, sou
         yield from caching_in(tmp_path / "cache")(asked)
 
     seen: list[tuple[int, int, int, str]] = []
-    with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         client.get(
             source,
             on_progress=lambda p: seen.append(
@@ -207,7 +207,7 @@ def test_answers_keep_the_request_order(run_dir: Path, tmp_path: Path) -> None:
         in_flight.remove(asked.path)
         return cache(asked)
 
-    with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         answers = list(client.get_all([bytes(path) for path in paths]))
 
     assert [Path(answer.path).read_text() for answer in answers] == [path.name for path in paths]
@@ -220,11 +220,11 @@ def test_many_threads_share_a_client(daemon: ScriptedDaemon, tmp_path: Path) -> 
         path.write_text(path.name)
     wrong: list[Answer] = []
 
-    def get_often(client: Client, path: Path) -> None:
+    def get_often(client: BaseClient, path: Path) -> None:
         answers = [client.get(path) for _ in range(20)]
         wrong.extend(a for a in answers if not a.cached or Path(a.path).read_text() != path.name)
 
-    with Client(bytes(daemon.path)) as client:
+    with BaseClient(bytes(daemon.path)) as client:
         threads = [threading.Thread(target=get_often, args=(client, path)) for path in paths]
         for thread in threads:
             thread.start()
@@ -247,13 +247,13 @@ def test_the_pool_keeps_few_connections(run_dir: Path, tmp_path: Path) -> None:
         all_asked.wait()
         return cache(asked)
 
-    with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         assert all(each.cached for each in client.get_many(files))
         wait_until(lambda: daemon.open_connections <= 2, 10, "the others to be closed")
 
 
 def test_a_forked_child_takes_a_connection_of_its_own(daemon: ScriptedDaemon, source: Path) -> None:
-    with Client(bytes(daemon.path)) as client:
+    with BaseClient(bytes(daemon.path)) as client:
         client.get(source)
         child = os.fork()
         if child == 0:
@@ -311,7 +311,7 @@ def test_a_late_reply_to_an_interrupted_hold_is_not_taken_for_the_next(
 
     former = signal.signal(signal.SIGUSR1, interrupt)
     try:
-        with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+        with ScriptedDaemon(run_dir, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
             with pytest.raises(KeyboardInterrupt):
                 client.hold(source)
             with client.hold(other) as held:
@@ -352,7 +352,7 @@ def test_an_interrupt_during_connect_leaks_no_connection(
             raise KeyboardInterrupt
         return trace if frame.f_code is function.__code__ else None
 
-    with ScriptedDaemon(run_dir, lambda _: []) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, lambda _: []) as daemon, BaseClient(bytes(daemon.path)) as client:
         former = sys.gettrace()
         sys.settrace(trace)
         try:
@@ -381,7 +381,7 @@ def test_an_interrupt_after_the_reply_raises_no_other_error(
                 raise KeyboardInterrupt
         return trace
 
-    with Client(bytes(daemon.path)) as client:
+    with BaseClient(bytes(daemon.path)) as client:
         former = sys.gettrace()
         sys.settrace(trace)
         try:
@@ -415,7 +415,7 @@ def test_an_interrupted_hold_ends_no_other(run_dir: Path, tmp_path: Path, source
     cache(Asked(Get(bytes(other)), other.read_bytes(), 0))
     former = signal.signal(signal.SIGUSR1, interrupt)
     try:
-        with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+        with ScriptedDaemon(run_dir, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
             first, second = client.hold(other), client.hold(other)
             with pytest.raises(KeyboardInterrupt):
                 client.hold(source)
@@ -458,7 +458,7 @@ def test_a_signal_handler_can_use_holds_while_a_hold_is_pending(
 
     former = signal.signal(signal.SIGUSR1, save)
     try:
-        with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+        with ScriptedDaemon(run_dir, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
             earlier = client.hold(other, strict=True)
             with client.hold(source, strict=True):
                 assert released.acquire(timeout=10) and released.acquire(timeout=10)
@@ -471,7 +471,7 @@ def test_no_descriptor_is_left_open(run_dir: Path, tmp_path: Path, source: Path)
     before = open_descriptors()
     with (
         ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
     ):
         for path in (source, Path("/dev/null"), source / "nothing"):
             client.get(path)
@@ -566,7 +566,7 @@ def assert_original(answer: Answer, source: Path, reason: str) -> None:
 
 
 def test_without_a_daemon_the_answer_is_the_original(source: Path, run_dir: Path) -> None:
-    with Client(bytes(run_dir / "daemon.sock")) as client:
+    with BaseClient(bytes(run_dir / "daemon.sock")) as client:
         answer = client.get(source)
 
     assert_original(answer, source, "no daemon answers")
@@ -575,7 +575,7 @@ def test_without_a_daemon_the_answer_is_the_original(source: Path, run_dir: Path
 def test_the_original_is_named_by_its_real_directory(source: Path, run_dir: Path) -> None:
     (source.parent / "link").symlink_to(source.parent)
 
-    with Client(bytes(run_dir / "daemon.sock")) as client:
+    with BaseClient(bytes(run_dir / "daemon.sock")) as client:
         answer = client.get(source.parent / "link" / source.name)
 
     assert_original(answer, source, "no daemon answers")
@@ -585,7 +585,7 @@ def test_a_socket_left_by_a_dead_daemon_is_no_daemon(source: Path, run_dir: Path
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(bytes(run_dir / "daemon.sock"))
 
-    with Client(bytes(run_dir / "daemon.sock")) as client:
+    with BaseClient(bytes(run_dir / "daemon.sock")) as client:
         answer = client.get(source)
 
     assert_original(answer, source, "Connection refused")
@@ -611,7 +611,7 @@ def test_a_daemon_that_dies_in_mid_request_gives_the_original(run_dir: Path, sou
 def test_a_new_daemon_is_found_after_the_old_one_has_ended(
     run_dir: Path, tmp_path: Path, source: Path
 ) -> None:
-    with Client(bytes(run_dir / "daemon.sock")) as client:
+    with BaseClient(bytes(run_dir / "daemon.sock")) as client:
         with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as old:
             client.get(source)
         old.path.unlink()
@@ -631,7 +631,7 @@ def test_a_pooled_connection_that_was_closed_is_replaced(
     def answer(asked: Asked) -> Iterable[DaemonAnswer | bytes]:
         return [HANG_UP] if len(scripted.asked) == 2 else cache(asked)
 
-    with ScriptedDaemon(run_dir, answer) as scripted, Client(bytes(scripted.path)) as client:
+    with ScriptedDaemon(run_dir, answer) as scripted, BaseClient(bytes(scripted.path)) as client:
         answers = [client.get(source) for _ in range(2)]
 
     assert [answer.cached for answer in answers] == [True, True]
@@ -648,7 +648,7 @@ def test_a_request_that_the_daemon_has_read_is_not_retried(run_dir: Path, source
 def test_an_unread_request_is_sent_to_the_next_daemon(run_dir: Path, source: Path) -> None:
     with (
         EndingDaemons(run_dir / "daemon.sock", serving=2) as daemons,
-        Client(daemons.path) as client,
+        BaseClient(daemons.path) as client,
     ):
         assert_original(client.get(source), source, "the disk is full")
 
@@ -656,7 +656,7 @@ def test_an_unread_request_is_sent_to_the_next_daemon(run_dir: Path, source: Pat
 def test_a_daemon_that_reads_no_requests_is_detected_once_per_call(
     run_dir: Path, source: Path
 ) -> None:
-    with EndingDaemons(run_dir / "daemon.sock") as daemons, Client(daemons.path) as client:
+    with EndingDaemons(run_dir / "daemon.sock") as daemons, BaseClient(daemons.path) as client:
         answers = client.get_many([source] * 500)
 
     for answer in answers:
@@ -713,7 +713,7 @@ def encoded(path: bytes) -> bytes:
 def test_an_invalid_reply_gives_the_original(run_dir: Path, source: Path, nonsense: bytes) -> None:
     with (
         ScriptedDaemon(run_dir, lambda _: [nonsense]) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
     ):
         # Progress lines are parsed only if the caller wants them.
         answer = client.get(source, on_progress=lambda _: None)
@@ -753,7 +753,7 @@ def test_a_silent_daemon_times_out_once_per_call(
     monkeypatch.setattr(messages, "SILENCE_MAX_S", 0.05)
     paths = [bytes(source)] * (REQUESTS_MAX + 5)
 
-    with ScriptedDaemon(run_dir, lambda _: []) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, lambda _: []) as daemon, BaseClient(bytes(daemon.path)) as client:
         answers = list(client.get_all(paths))
 
     for answer in answers:
@@ -784,7 +784,7 @@ def test_uncached_small_files_are_requested_in_shuffled_order(
 ) -> None:
     """Nodes that start together read different files, and fetch the rest from each other."""
     with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:
-        with Client(bytes(daemon.path)) as client:
+        with BaseClient(bytes(daemon.path)) as client:
             answers = list(client.get_all(numbered))
         asked = names_asked(daemon)
 
@@ -803,7 +803,7 @@ def test_large_files_are_requested_in_the_given_order(
     assert exchanges.TINY_FILE_MAX_BYTES == CHUNK_SIZE_MIN_BYTES
     monkeypatch.setattr(exchanges, "TINY_FILE_MAX_BYTES", len(b"small") - 1)
     with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:
-        with Client(bytes(daemon.path)) as client:
+        with BaseClient(bytes(daemon.path)) as client:
             assert all(answer.cached for answer in client.get_all(numbered))
         asked = names_asked(daemon)
 
@@ -910,7 +910,7 @@ def test_the_timeout_covers_all_directories_together(run_dir: Path, tmp_path: Pa
             together.wait(3)
         return [Fallback("not in time")]
 
-    with ScriptedDaemon(run_dir, lambda _: []) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, lambda _: []) as daemon, BaseClient(bytes(daemon.path)) as client:
         daemon.session = session
         answers = client.get_many(directories, timeout_s=60)
 
@@ -937,7 +937,7 @@ def test_a_hold_of_a_daemon_that_hangs_ends_with_its_timeout(
     for module in (messages, held):
         monkeypatch.setattr(module, "GRACE_S", 0.02)
 
-    with ScriptedDaemon(run_dir, lambda _: []) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, lambda _: []) as daemon, BaseClient(bytes(daemon.path)) as client:
         hold = client.hold(source, timeout_s=0.02)
 
     assert not hold.held
@@ -1080,7 +1080,7 @@ def test_a_daemon_of_another_user_is_not_trusted(source: Path, run_dir: Path) ->
             os.read(end_r, 1)
             os._exit(0)
         os.read(ready_r, 1)
-        with Client(bytes(run_dir / "daemon.sock")) as client:
+        with BaseClient(bytes(run_dir / "daemon.sock")) as client:
             answer = client.get(source)
     for fd in (end_w, end_r, ready_r, ready_w):
         os.close(fd)
@@ -1101,7 +1101,7 @@ def no_defaults(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 def found(source: Path, config_file: Path | None = None) -> Answer:
     """Return the answer of a client that has to discover its daemon."""
-    with Client(config_file=bytes(config_file) if config_file else None) as client:
+    with BaseClient(config_file=bytes(config_file) if config_file else None) as client:
         return client.get(source)
 
 
@@ -1158,7 +1158,7 @@ def test_the_socket_may_be_named_in_the_settings(
 def test_wrong_settings_give_the_original(source: Path, tmp_path: Path) -> None:
     write_config(tmp_path / "home", "[daemon]\nsockets = 7\n")
 
-    with Client() as client:
+    with BaseClient() as client:
         assert_original(client.get(source), source, "there is no such setting")
 
 
@@ -1166,7 +1166,7 @@ def test_wrong_settings_give_the_original(source: Path, tmp_path: Path) -> None:
 def test_settings_that_name_no_socket_are_not_even_parsed(source: Path, tmp_path: Path) -> None:
     write_config(tmp_path / "home", "this is no TOML")
 
-    with Client() as client:
+    with BaseClient() as client:
         assert_original(client.get(source), source, "/nowhere/d.sock: No such file")
 
 
@@ -1191,7 +1191,7 @@ def test_status_returns_the_reply_of_the_daemon(run_dir: Path) -> None:
         assert isinstance(asked.request, StatusOf)
         return [NodeStatus({"address": "127.0.0.1:1", "peers": peers}, None, "no tracker")]
 
-    with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
         status = client.status()
 
     assert status["node"] == {"address": "127.0.0.1:1", "peers": peers}
@@ -1199,14 +1199,14 @@ def test_status_returns_the_reply_of_the_daemon(run_dir: Path) -> None:
 
 
 def test_status_without_a_daemon_is_an_error(run_dir: Path) -> None:
-    with Client(bytes(run_dir / "daemon.sock")) as client, pytest.raises(DaemonUnavailable):
+    with BaseClient(bytes(run_dir / "daemon.sock")) as client, pytest.raises(DaemonUnavailable):
         client.status()
 
 
 def test_a_refused_status_is_an_error(run_dir: Path) -> None:
     with (
         ScriptedDaemon(run_dir, lambda _: [Failed("not now")]) as daemon,
-        Client(bytes(daemon.path)) as client,
+        BaseClient(bytes(daemon.path)) as client,
         pytest.raises(DaemonRefused, match="not now"),
     ):
         client.status()

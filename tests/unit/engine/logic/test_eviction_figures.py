@@ -10,7 +10,7 @@ from swarmcache.engine.logic.eviction_figures import (
     describe_evictions,
 )
 from swarmcache.engine.logic.tracker.statistics import TrackerStatistics, statistics_line
-from swarmcache.engine.wire.control import Evictions, NodeIncrease
+from swarmcache.engine.wire.control import EvictionReport, NodeIncrease
 
 
 def keys(count):
@@ -50,7 +50,9 @@ def test_one_eviction_makes_one_fetch_count():
 
 def test_the_tracker_sums_the_nodes_and_logs_the_increase():
     statistics = TrackerStatistics(1.0, 0.0)
-    for now_s, evictions in enumerate([Evictions(10, 0, (1,), 5), Evictions(20, 7, (1, 2), 400)]):
+    for now_s, evictions in enumerate(
+        [EvictionReport(10, 0, (1,), 5), EvictionReport(20, 7, (1, 2), 400)]
+    ):
         statistics.add_node_increase(NodeIncrease(evictions=evictions))
         statistics.add_node_increase(NodeIncrease(hit_bytes=1))
         statistics.at(now_s + 1.0)
@@ -58,5 +60,5 @@ def test_the_tracker_sums_the_nodes_and_logs_the_increase():
 
     assert "3 evictions with 20 bytes, 7 bytes fetched again" in line
     assert statistics.since_start(2)["evictions"] == describe_evictions(
-        Evictions(30, 7, (2, 2), 405)
+        EvictionReport(30, 7, (2, 2), 405)
     )

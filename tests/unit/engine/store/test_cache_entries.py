@@ -14,7 +14,7 @@ from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.cache_listing import Removal
 from swarmcache.engine.store.index import cache_index
 from swarmcache.engine.store.index.cache_index import CacheIndex
-from swarmcache.engine.store.index.rows import USERS_MAX, Entry, Replica, Trust
+from swarmcache.engine.store.index.rows import USERS_MAX, ListedReplica, Replica, Trust
 from swarmcache.system.files.disk_calls import Stamp
 from tests.support import users
 from tests.support.disk_helpers import (
@@ -33,7 +33,7 @@ from tests.support.disk_helpers import (
 ANN, BEN = User(users.ANN, "ann"), User(users.BEN, "ben")
 
 
-def listed(cache: CacheDir, path: bytes = b"/", user: User | None = None) -> list[Entry]:
+def listed(cache: CacheDir, path: bytes = b"/", user: User | None = None) -> list[ListedReplica]:
     return [entry for page in cache.listing.entries(path, user) for entry in page]
 
 

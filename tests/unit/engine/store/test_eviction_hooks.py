@@ -11,7 +11,7 @@ from swarmcache.directories.store.extraction import Extractions
 from swarmcache.disk import Cache
 from swarmcache.engine.logic.eviction_figures import describe_evictions
 from swarmcache.engine.store.space import UserLimits
-from swarmcache.engine.wire.control import Evictions
+from swarmcache.engine.wire.control import EvictionReport
 from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store, version_of
 from tests.support.engine.store.eviction import age
 
@@ -68,7 +68,7 @@ def test_an_evicted_copy_is_counted_and_recognised_when_it_returns(
 ):
     cache = open_cache(room_mib=3)
     get(cache)
-    assert cache.hooks.evictions.totals == Evictions()
+    assert cache.hooks.evictions.totals == EvictionReport()
 
     displace_all(cache)
     assert cache.hooks.evictions.totals.by_age == (copies,)
@@ -112,7 +112,7 @@ def test_other_removals_do_not_count(open_cache, get, remove):
     assert cache.status().used_bytes < MIB
     get(cache)
 
-    assert cache.hooks.evictions.totals == Evictions()
+    assert cache.hooks.evictions.totals == EvictionReport()
 
 
 @pytest.mark.parametrize("room_mib", [3, 5])
@@ -122,7 +122,7 @@ def test_a_version_that_was_replaced_does_not_count(open_cache, room_mib):
         store(cache, b"/file", bytes([byte]) * len(DATA))
 
     assert cache.status().file_count < 3
-    assert cache.hooks.evictions.totals == Evictions()
+    assert cache.hooks.evictions.totals == EvictionReport()
 
 
 def test_a_directory_that_has_changed_is_not_fetched_again(open_cache):
@@ -142,4 +142,4 @@ def test_the_limit_of_a_user_is_no_lack_of_space(tmp_path):
         a_file(cache)
         cache.begin(version_of(b"/other", DATA), MIB, ME.name).discard()
 
-        assert (cache.status().file_count, cache.hooks.evictions.totals) == (0, Evictions())
+        assert (cache.status().file_count, cache.hooks.evictions.totals) == (0, EvictionReport())

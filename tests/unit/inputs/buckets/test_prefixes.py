@@ -6,7 +6,7 @@ import random
 import msgspec
 import pytest
 
-from swarmcache.directories.client.packs import Pack
+from swarmcache.directories.client.packs import PackReading
 from swarmcache.directories.client.trees import Work
 from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.logic.further_requests import SLOW_SMALL_MAX
@@ -202,7 +202,7 @@ def test_what_a_selection_leaves_out_cannot_fail_it(server, listed_as, monkeypat
 @pytest.mark.parametrize(("step_s", "further_threads"), [(0.1, 96), (1.01, 0)])
 def test_slow_reads_end_the_further_threads(server, monkeypatch, step_s, further_threads):
     store(server, {f"{number:02}": b"x" for number in range(SLOW_SMALL_MAX)})
-    pack, prefix = Pack(list(scan().values())), Prefix(BucketUrl(b"s3://data/set"))
+    pack, prefix = PackReading(list(scan().values())), Prefix(BucketUrl(b"s3://data/set"))
     clock = itertools.cycle([0.0, step_s, step_s])
     monkeypatch.setattr(prefixes, "now_s", lambda: next(clock))
     monkeypatch.setattr(prefixes, "affordable_requests", lambda: 48)

@@ -8,7 +8,7 @@ import pytest
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.buckets.urls import BucketUrl
 from swarmcache.run.exclusions import Exclusions
-from swarmcache.run.logic.protocol import Input, Kind, Options
+from swarmcache.run.logic.protocol import Input, InputKind, Options
 from swarmcache.run.workspace.links import path_for_job
 from tests.support.inputs.buckets import server
 from tests.support.inputs.mock_bucket import Refuse
@@ -132,12 +132,12 @@ def test_invalid_patterns_never_name_the_copy_of_the_whole_prefix(server):
     ],
 )
 def test_the_path_for_a_job_has_no_patterns(path, end):
-    assert path_for_job(b"/links", Input(Kind.DATA, path, "D")).split(b"/", 3)[3] == end
+    assert path_for_job(b"/links", Input(InputKind.DATA, path, "D")).split(b"/", 3)[3] == end
 
 
 @pytest.mark.parametrize("path", [b"s3://data/ckpt/", b"/nfs/ckpt"])
 def test_an_exclusion_that_matches_nothing_beside_a_url_shows_a_selection(path):
-    inputs = [Input(Kind.DATA, path, "D")]
+    inputs = [Input(InputKind.DATA, path, "D")]
     options = Options(inputs, None, False, None, exclude=[b"log"], writable=[b"db"])
 
     warnings = Exclusions(options).unmatched()

@@ -7,7 +7,12 @@ from hypothesis import strategies as st
 
 from swarmcache.run.logic import observations
 from swarmcache.run.logic import protocol as messages
-from swarmcache.run.logic.closing_report import WIDE_JOB_NODES, Verdict, closing_report, findings
+from swarmcache.run.logic.closing_report import (
+    WIDE_JOB_NODES,
+    MountAdvice,
+    closing_report,
+    findings,
+)
 from swarmcache.run.logic.events import CommandDue
 from swarmcache.run.logic.observations import (
     DirectoryReads,
@@ -34,7 +39,7 @@ def use(opened, index=0, files=4, **flags):
 
 def report(*of_nodes, inputs=1, nodes=None, succeeded=True, has_gaps=False, **options):
     mounts = [
-        messages.Input(messages.Kind.MOUNT, b"/nfs/in%d" % number, typed=b"in%d" % number)
+        messages.Input(messages.InputKind.MOUNT, b"/nfs/in%d" % number, typed=b"in%d" % number)
         for number in range(inputs)
     ]
     options = messages.Options(mounts, None, False, None, **options)
@@ -111,8 +116,8 @@ def test_hundreds_of_inputs_take_a_few_lines():
 def test_a_directory_is_offered_if_the_nodes_together_have_read_half_of_it():
     node = reads(*numbered(b"/nfs/set/%d/a", 10), trees={b"/nfs/set": Extent(40 * MIB)})
 
-    assert verdicts(node) == {b"/nfs/set": Verdict.LITTLE_READ}
-    assert verdicts(node, node) == {b"/nfs/set": Verdict.OFFERED}
+    assert verdicts(node) == {b"/nfs/set": MountAdvice.LITTLE_READ}
+    assert verdicts(node, node) == {b"/nfs/set": MountAdvice.OFFERED}
 
 
 @pytest.mark.parametrize("weight_bytes", [MIB, MIB // 2])
@@ -123,7 +128,9 @@ def test_the_datasets_of_other_jobs_are_not_offered_nor_is_their_project(weight_
 
     node = reads(*paths, weight_bytes=weight_bytes, trees=trees, attributed=paths[:4])
 
-    assert verdicts(node) == {own: Verdict.OFFERED} | dict.fromkeys(others, Verdict.UNATTRIBUTED)
+    assert verdicts(node) == {own: MountAdvice.OFFERED} | dict.fromkeys(
+        others, MountAdvice.UNATTRIBUTED
+    )
 
 
 def test_a_job_with_one_of_many_shards_is_offered_only_that():
@@ -139,13 +146,13 @@ def test_a_job_with_one_of_many_shards_is_offered_only_that():
 def test_a_directory_of_unknown_size_is_not_offered():
     node = reads(*numbered(b"/nfs/set/%d/meta", 20), weight_bytes=4096)
 
-    assert verdicts(node) == {b"/nfs/set": Verdict.UNMEASURED}
+    assert verdicts(node) == {b"/nfs/set": MountAdvice.UNMEASURED}
 
 
 def test_a_large_file_of_which_little_can_have_been_read_is_not_offered():
     node = reads(b"/nfs/huge", weight_bytes=1 << 40, read_max_bytes=50 * MIB)
 
-    assert verdicts(node) == {b"/nfs/huge": Verdict.LITTLE_READ}
+    assert verdicts(node) == {b"/nfs/huge": MountAdvice.LITTLE_READ}
 
 
 def test_a_recent_project_does_not_hide_the_data_in_it():
@@ -153,7 +160,7 @@ def test_a_recent_project_does_not_hide_the_data_in_it():
     node = reads(*numbered(b"/nfs/p/data/%d", 20), trees=trees)
     node.directories.append(DirectoryReads(b"/nfs/p", 5, 5, 5 * 4096))
 
-    assert verdicts(node) == {b"/nfs/p/data": Verdict.OFFERED}
+    assert verdicts(node) == {b"/nfs/p/data": MountAdvice.OFFERED}
 
 
 def test_a_few_small_files_are_not_worth_a_line():
@@ -168,8 +175,8 @@ def test_a_venv_stands_for_its_base_python_and_is_offered_only_to_a_wide_job():
         base_pythons=[b"/nfs/python"],
     )
 
-    assert verdicts(*[node] * (WIDE_JOB_NODES - 1)) == {b"/nfs/venv": Verdict.NARROW_JOB}
-    assert verdicts(*[node] * WIDE_JOB_NODES) == {b"/nfs/venv": Verdict.OFFERED}
+    assert verdicts(*[node] * (WIDE_JOB_NODES - 1)) == {b"/nfs/venv": MountAdvice.NARROW_JOB}
+    assert verdicts(*[node] * WIDE_JOB_NODES) == {b"/nfs/venv": MountAdvice.OFFERED}
 
 
 def test_no_mount_is_offered_after_a_failure_or_if_a_node_allows_none():
@@ -190,7 +197,7 @@ def test_nothing_is_offered_in_which_any_node_has_seen_a_change(paths, written, 
     trees = dict.fromkeys([b"/nfs", b"/nfs/a", b"/nfs/a/b"], Extent(MIB))
     nodes = [reads(*paths, trees=trees), reads(*recent, recent=recent, written=list(written))]
 
-    offered = [path for path, verdict in verdicts(*nodes).items() if verdict is Verdict.OFFERED]
+    offered = [path for path, verdict in verdicts(*nodes).items() if verdict is MountAdvice.OFFERED]
 
     assert offered or written or recent
     assert not any(is_within(changed, path) for changed in written | recent for path in offered)

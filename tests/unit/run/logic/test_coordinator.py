@@ -11,7 +11,7 @@ from swarmcache.engine.logic.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import LocalError
 from swarmcache.run.logic import events
 from swarmcache.run.logic import protocol as messages
-from swarmcache.run.logic.coordinator import STOP_MAX_S, Coordinator, Phase
+from swarmcache.run.logic.coordinator import STOP_MAX_S, Coordinator, JobPhase
 from tests.support.run.plans import PLAN, TIMEOUT_S
 
 HEALTHY = ("quick", "slow")
@@ -33,7 +33,7 @@ class Job:
 
     def agent(self, node, kind):
         yield {"late": 2 * TIMEOUT_S, "absent": math.inf}.get(kind, self.rng.uniform(0, 5))
-        if self.state.phase <= Phase.RUNNING:
+        if self.state.phase <= JobPhase.RUNNING:
             self.greeted.add(node)
         yield messages.Hello(f"n{node}", f"n{node}:1")
         steps = {"slow": 8, "stuck": math.inf}.get(kind, 1)
@@ -72,7 +72,7 @@ class Job:
             if not self.due or wake_s < self.due[0][0]:
                 self.now_s = max(self.now_s, wake_s)
                 self.handle(events.TimePassed())
-                assert self.state.phase is Phase.DONE or self.state.wake_at_s() > self.now_s
+                assert self.state.phase is JobPhase.DONE or self.state.wake_at_s() > self.now_s
                 continue
             self.now_s, node = heapq.heappop(self.due)
             for step in self.agents[node]:
@@ -101,17 +101,17 @@ def test_a_job_waits_for_healthy_nodes_only_and_always_ends(seed):
     signal = rng.choice([None, "INT", "TERM", "STOP"])
 
     if signal == "INT":
-        job.run_until(Phase.RUNNING, rng.uniform(0, 20))
+        job.run_until(JobPhase.RUNNING, rng.uniform(0, 20))
     else:
-        assert job.run_until(Phase.RUNNING, 70 + (0 if healthy else FILE_SERVER_WAIT_S))
+        assert job.run_until(JobPhase.RUNNING, 70 + (0 if healthy else FILE_SERVER_WAIT_S))
         assert healthy <= job.ready
         job.suspend(3600 if signal == "STOP" else 0)
-        job.run_until(Phase.DONE, 40)
+        job.run_until(JobPhase.DONE, 40)
         assert bool(job.blamed()) >= bool({*kinds} - {*HEALTHY, "late"})
         assert all(node in job.blamed() for node, it in enumerate(kinds) if it == "stuck")
     wait = signal != "TERM" or rng.random() < 0.5
     job.handle(events.StopWanted(at_once=signal != "TERM", wait=wait))
-    assert job.run_until(Phase.DONE, 30 + (job.clean_up_s + STOP_MAX_S if wait else 0))
+    assert job.run_until(JobPhase.DONE, 30 + (job.clean_up_s + STOP_MAX_S if wait else 0))
 
     orders = [order for each in job.sent for order in each]
     assert len({each.tracker for each in orders if isinstance(each, messages.Join)}) <= 1
@@ -126,17 +126,17 @@ def test_a_job_waits_for_healthy_nodes_only_and_always_ends(seed):
 def test_a_node_that_falls_silent_is_reported_while_the_job_runs():
     job = Job(["quick", "falls silent"], Random(0))
 
-    job.run_until(Phase.DONE, 30)
+    job.run_until(JobPhase.DONE, 30)
 
     assert [line.partition(" for ")[0] for line in job.told] == ["n1: no sign of life"]
 
 
 def test_the_coordinator_waits_for_a_clean_up_for_as_long_as_it_advances():
     job = Job(["quick"], Random(0), clean_up_s=int(3 * STOP_MAX_S))
-    job.run_until(Phase.RUNNING, math.inf)
+    job.run_until(JobPhase.RUNNING, math.inf)
 
     job.handle(events.StopWanted(at_once=True, wait=True))
-    job.run_until(Phase.DONE, math.inf)
+    job.run_until(JobPhase.DONE, math.inf)
 
     assert [line.partition(" from")[0] for line in job.told] == ["1 node got 1 B"]
 

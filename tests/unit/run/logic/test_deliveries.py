@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from swarmcache.engine.wire.deliveries import Manner
 from swarmcache.run.logic import watch
-from swarmcache.run.logic.deliveries import Original, Refusal, Verdict, judge
+from swarmcache.run.logic.deliveries import Original, Refusal, WriteFate, judge
 from swarmcache.run.logic.protocol import Mount
 
 MOUNT = Mount(b"/nfs/a", b"/nfs/a", b"/cache/nfs/a", b"/cache", size_bytes=5, mtime_ns=7)
@@ -21,21 +21,21 @@ LINKED = AS_MOUNTED._replace(link_count=2)
 @pytest.mark.parametrize(
     ("manner", "mount", "original", "expected"),
     [
-        (Manner.IN_PLACE, MOUNT, AS_MOUNTED, Verdict.RELEASE),
-        (Manner.IN_PLACE, MOUNT, IN_CLOSED_DIRECTORY, Verdict.RELEASE),
-        (Manner.IN_PLACE, MOUNT, PROTECTED, Verdict.DENIED),
-        (Manner.FORCED, MOUNT, PROTECTED, Verdict.RELEASE),
-        (Manner.FORCED, MOUNT, IN_CLOSED_DIRECTORY, Verdict.RELEASE),
-        (Manner.REPLACING, MOUNT, PROTECTED, Verdict.RELEASE),
-        (Manner.REPLACING, MOUNT, IN_CLOSED_DIRECTORY, Verdict.DENIED),
+        (Manner.IN_PLACE, MOUNT, AS_MOUNTED, WriteFate.RELEASE),
+        (Manner.IN_PLACE, MOUNT, IN_CLOSED_DIRECTORY, WriteFate.RELEASE),
+        (Manner.IN_PLACE, MOUNT, PROTECTED, WriteFate.DENIED),
+        (Manner.FORCED, MOUNT, PROTECTED, WriteFate.RELEASE),
+        (Manner.FORCED, MOUNT, IN_CLOSED_DIRECTORY, WriteFate.RELEASE),
+        (Manner.REPLACING, MOUNT, PROTECTED, WriteFate.RELEASE),
+        (Manner.REPLACING, MOUNT, IN_CLOSED_DIRECTORY, WriteFate.DENIED),
         (Manner.IN_PLACE, MOUNT, AS_MOUNTED._replace(state=(5, 8)), Refusal.CHANGED),
         (Manner.IN_PLACE, MOUNT, AS_MOUNTED._replace(state=(6, 7)), Refusal.CHANGED),
         (Manner.IN_PLACE, MOUNT, MISSING, Refusal.CHANGED),
         (Manner.IN_PLACE, MOUNT, LINKED, Refusal.HARD_LINKED),
         (Manner.FORCED, MOUNT, LINKED, Refusal.HARD_LINKED),
-        (Manner.REPLACING, MOUNT, LINKED, Verdict.RELEASE),
+        (Manner.REPLACING, MOUNT, LINKED, WriteFate.RELEASE),
         (Manner.IN_PLACE, None, MISSING, Refusal.CLOSED),
-        (Manner.IN_PLACE, None, MISSING._replace(is_replaceable=False), Verdict.DENIED),
+        (Manner.IN_PLACE, None, MISSING._replace(is_replaceable=False), WriteFate.DENIED),
         (Manner.IN_PLACE, replace(MOUNT, is_whole=True), AS_MOUNTED, Refusal.CLOSED),
         (Manner.WITH_DIRECTORY, MOUNT, AS_MOUNTED, Refusal.DIRECTORY),
     ],
@@ -51,7 +51,7 @@ def test_a_file_that_the_job_has_tried_to_keep_is_not_overwritten():
 @pytest.mark.parametrize("is_early", [False, True])
 def test_a_released_file_is_uncovered_once_and_never_mounted_again(is_early):
     state = watch.Watch(Random(0))
-    events = [watch.Added([MOUNT]), watch.Released([MOUNT.point])]
+    events = [watch.Added([MOUNT]), watch.AboutToWrite([MOUNT.point])]
 
     effects = [it for event in events[:: -1 if is_early else 1] for it in state.handle(event, 0)]
 

@@ -4,14 +4,14 @@ import pytest
 
 from swarmcache.run.logic import handover
 from swarmcache.run.logic.handover import NodeInputs
-from swarmcache.run.logic.protocol import Input, Kind, Options, Protected
+from swarmcache.run.logic.protocol import Input, InputKind, Options, Protected
 
 INPUTS = [
-    Input(Kind.DATA, b"/nfs/a", "A"),
-    Input(Kind.DATA, b"/nfs/b", "B"),
-    Input(Kind.DATA, b"/nfs/prefetched"),
-    Input(Kind.DATA, b"s3://bucket/key", "URL"),
-    Input(Kind.ENVIRONMENT, b"/nfs/venv", "ENV"),
+    Input(InputKind.DATA, b"/nfs/a", "A"),
+    Input(InputKind.DATA, b"/nfs/b", "B"),
+    Input(InputKind.DATA, b"/nfs/prefetched"),
+    Input(InputKind.DATA, b"s3://bucket/key", "URL"),
+    Input(InputKind.ENVIRONMENT, b"/nfs/venv", "ENV"),
 ]
 OPTIONS = Options(INPUTS, None, False, None)
 

@@ -3,10 +3,10 @@
 import pytest
 
 from swarmcache.directories.logic.layout import layout_of
-from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide
+from swarmcache.run.logic.mount_policy import Candidate, Project, Treatment, decide
 from swarmcache.values.paths import with_ancestors
 
-ORIGINAL, RECENT_WORK, ONE_MOUNT, COPY = Verdict
+ORIGINAL, RECENT_WORK, ONE_MOUNT, COPY = Treatment
 SITE = "work/venv/lib/python3.12/site-packages"
 # The user has recently changed something in "work" and "metrics.csv".
 TABLE = {

@@ -36,7 +36,7 @@ class Node:
                 second = int(past[cover] + 0.5)  # so that rounds fall within a second
                 stamps[cover.parent] = (1, second, second)
 
-        (compare,) = self.machine.handle(name_watch.Examined(stamps), now_s)
+        (compare,) = self.machine.handle(name_watch.ParentsExamined(stamps), now_s)
         self.listings += compare.covers
         listed = compare.covers.keys() - self.denied - self.unreachable
         stale = {parent: compare.covers[parent] & past.keys() for parent in listed}
@@ -106,7 +106,7 @@ def test_the_mounts_of_all_parents_are_dropped_together_and_deepest_first():
     machine.handle(name_watch.CoversListed(covers), 0)
 
     def end_of_round(stamp, stale):
-        machine.handle(name_watch.Examined({cover.parent: stamp for cover in covers}), 0)
+        machine.handle(name_watch.ParentsExamined({cover.parent: stamp for cover in covers}), 0)
         return machine.handle(name_watch.Compared({b"/a": stale}, [b"/a/b", b"/a/b/c"]), 0)
 
     assert end_of_round((1, 1, 1), []) == []

@@ -3,7 +3,7 @@
 import os
 from collections import Counter
 
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.run.mounts.members import give_list
 from tests.support.trees import write
 
@@ -20,7 +20,7 @@ def test_a_member_costs_two_calls_and_its_directory_is_resolved_once(tmp_path, m
     write(tmp_path, dict.fromkeys(names, ""))
     (links := tmp_path / "links").mkdir()
     lines = [bytes(tmp_path / name) for name in names]
-    given = Input(kind=Kind.DATA, path=bytes(tmp_path / "all.bundle"), name="B")
+    given = Input(kind=InputKind.DATA, path=bytes(tmp_path / "all.bundle"), name="B")
     for name in ("stat", "lstat", "access"):
         monkeypatch.setattr(os, name, counting(getattr(os, name)))
 

@@ -8,7 +8,7 @@ import pytest
 from swarmcache.run import inotify
 from swarmcache.run.inotify import heads_of
 from swarmcache.run.logic.closing_report import united
-from swarmcache.run.logic.protocol import Fetch, Input, Kind, Mount, Options
+from swarmcache.run.logic.protocol import Fetch, Input, InputKind, Mount, Options
 from swarmcache.run.observer import copies
 from swarmcache.run.observer.copies import Inventory
 from swarmcache.run.watch.journal import Journal
@@ -22,7 +22,7 @@ def usage_after(tmp_path, names, opened):
         (copy / name).write_bytes(b"x")
     mount = Mount(b"/nfs/data", b"/nfs/data", bytes(copy), bytes(tmp_path / "cache"), is_whole=True)
     Journal([bytes(tmp_path)]).append([mount])
-    options = Options([Input(Kind.MOUNT, b"/nfs/data")], None, False, None)
+    options = Options([Input(InputKind.MOUNT, b"/nfs/data")], None, False, None)
 
     watcher = inotify.Inotify()
     observed = copies.Copies(Fetch(options, [bytes(tmp_path)], False, True), watcher)

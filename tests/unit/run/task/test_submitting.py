@@ -10,12 +10,12 @@ from swarmcache.run.coordinator.invocation import activated_here, invocation
 from swarmcache.run.inputs import ENVIRONMENT
 from swarmcache.run.job import Context
 from swarmcache.run.logic.changed_variables import callers_variables
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 from testbed import no_cloud
 
 INPUTS = [
-    Input(Kind.ENVIRONMENT, b"/nfs/venv", ENVIRONMENT),
-    *(Input(Kind.DATA, b"/nfs/data", name) for name in ("DATA", "EMPTY", "NEW")),
+    Input(InputKind.ENVIRONMENT, b"/nfs/venv", ENVIRONMENT),
+    *(Input(InputKind.DATA, b"/nfs/data", name) for name in ("DATA", "EMPTY", "NEW")),
 ]
 
 

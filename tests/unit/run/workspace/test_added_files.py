@@ -6,7 +6,7 @@ import time
 import pytest
 
 from swarmcache.directories.records.reader import RecordReader
-from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.run.workspace.added_files import Copy, Search
 from tests.support.directories.cached_trees import Tree, open_cache
 from tests.support.run.views import Job
@@ -34,7 +34,7 @@ def a_time_ns():
 
 def found(job, since_ns):
     """By name: whether the file is only touched."""
-    copy = Copy(Input(Kind.DATA, b"/d", "D"), bytes(job.top / "d"), since_ns)
+    copy = Copy(Input(InputKind.DATA, b"/d", "D"), bytes(job.top / "d"), since_ns)
     files = Search([copy], [], b"", 0, views=[bytes(job.top)]).files(lambda: None)
     return {file.name: file.is_touched for file in files}
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
+from swarmcache.run.logic.protocol import Input, InputKind, Options, Plan
 from swarmcache.run.workspace.directories import make_directories
 from swarmcache.run.workspace.places import Place
 from swarmcache.values.locations import swarm_prefix
@@ -24,7 +24,7 @@ def scratch(tmp_path):
 @pytest.fixture
 def make(tmp_path, scratch):
     def make(*, per_job, share=None, cache_dir=None):
-        options = Options([Input(Kind.DATA, b"/data", "DATA")], cache_dir, False, None, share)
+        options = Options([Input(InputKind.DATA, b"/data", "DATA")], cache_dir, False, None, share)
         plan = Plan(SWARM, "47", b"", options, True, [], None, 1, meeting_root=share and b"/")
         base = Place(scratch, per_job=per_job)
         return make_directories(plan, [Place(tmp_path)], [base], lambda _: False, stack)

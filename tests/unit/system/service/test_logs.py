@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.system.service import logs as server_log
 from swarmcache.system.service.logs import PERIOD_S, REPEATS_MAX, ServerLog
@@ -104,7 +104,7 @@ def test_full_disk_is_not_logged_for_each_file(tmp_path: Path) -> None:
         full = local.start_daemon("b", settings)
         wait_until(lambda: full.run("hosts", *files).stdout, PATIENCE_S, "a holder")
 
-        with Client(bytes(full.socket)) as client:
+        with BaseClient(bytes(full.socket)) as client:
             answers = client.get_many(files)
 
         assert ["free space" in answer.reason for answer in answers] == [True] * 3

@@ -30,16 +30,16 @@ from swarmcache.engine.logic.node.events import (
 from swarmcache.engine.logic.node.state import NodeState
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.index.cache_index import LISTED_ROWS
-from swarmcache.engine.store.index.rows import Entry, Replica, Trust
+from swarmcache.engine.store.index.rows import ListedReplica, Replica, Trust
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.engine.wire.local import (
     AboutCache,
     AboutFile,
-    CachedFile,
     End,
     Failed,
+    FileListed,
+    FileOutcome,
     Ls,
-    Outcome,
     Pin,
     Rm,
     Unpin,
@@ -69,7 +69,7 @@ class Pages(Cache):
         super().__init__([directory])
         self.pages = 0
 
-    def entries(self, path: bytes, user: Any = None) -> Iterator[list[Entry]]:
+    def entries(self, path: bytes, user: Any = None) -> Iterator[list[ListedReplica]]:
         for page in super().entries(path, user):
             self.pages += 1
             yield page
@@ -218,7 +218,7 @@ async def test_a_long_listing_has_backpressure_and_blocks_no_other_request(
 
     for _ in range(50):
         answers = await other.answers(Ls([b"/nfs/hit"]))
-        assert isinstance(answers[0], CachedFile) and answers[0].path == b"/nfs/hit"
+        assert isinstance(answers[0], FileListed) and answers[0].path == b"/nfs/hit"
         assert daemon.cache.lookup(version, ME) is not None
     pages_ahead = daemon.cache.pages - 50 * 2
 
@@ -226,7 +226,7 @@ async def test_a_long_listing_has_backpressure_and_blocks_no_other_request(
     found = [first]
     while not isinstance(found[-1], End):
         found.append(await slow.answer())
-    files = [file for file in found if isinstance(file, CachedFile)]
+    files = [file for file in found if isinstance(file, FileListed)]
     assert len({file.path for file in files}) == len(files) == FILES + 1
     other.close()
 
@@ -259,7 +259,7 @@ async def test_a_version_that_a_directory_has_lost_is_still_its_users_to_list_an
     daemon = Daemon(cache, tmp_path / "run/daemon.sock")
     client = await Client.connect(daemon)
 
-    files = [each for each in await client.answers(Ls([b"/d"])) if isinstance(each, CachedFile)]
+    files = [each for each in await client.answers(Ls([b"/d"])) if isinstance(each, FileListed)]
     await client.answers(Rm([b"/d"]))
     left = [entry for page in cache.entries(b"/") for entry in page]
     client.close()
@@ -355,7 +355,7 @@ async def test_the_tracker_is_notified_before_a_removal(
     answers = await client.answers(Rm([version.path]))
 
     assert told_before == [ReplicaDropped(version.version_id)]
-    assert [type(answer) for answer in answers] == [Outcome, End]
+    assert [type(answer) for answer in answers] == [FileOutcome, End]
     assert cache.lookups.lookup(version, ME) is None
 
 
@@ -373,7 +373,7 @@ async def test_a_file_pinned_during_its_removal_stays_and_is_announced_again(
     monkeypatch.setattr(daemon.cache, "remove", late)
     outcome, _ = await client.answers(Rm([version.path]))
 
-    assert isinstance(outcome, Outcome) and not outcome.done
+    assert isinstance(outcome, FileOutcome) and not outcome.done
     assert daemon.events == [
         ReplicaDropped(version.version_id),
         ReplicasRecovered([version.version_id]),
@@ -395,7 +395,7 @@ async def test_pinning_a_file_that_was_just_removed_fails(
     monkeypatch.setattr(daemon.cache, "pin", late)
     outcome, _ = await client.answers(Pin([version.path]))
 
-    assert isinstance(outcome, Outcome)
+    assert isinstance(outcome, FileOutcome)
     assert (outcome.done, outcome.note) == (False, "not cached any more")
     assert cache.index.pinned_by(version.version_id) == []
     assert isinstance((await client.answers(Unpin([version.path])))[-1], End)
@@ -404,7 +404,7 @@ async def test_pinning_a_file_that_was_just_removed_fails(
 async def test_a_bug_ends_the_request_and_not_the_connection(
     daemon: Daemon, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def broken(*_: object) -> Iterator[list[Entry]]:
+    def broken(*_: object) -> Iterator[list[ListedReplica]]:
         raise ZeroDivisionError("a bug")
 
     monkeypatch.setattr(daemon.cache, "entries", broken)

@@ -3,7 +3,7 @@
 import pytest
 from rich.cells import cell_len
 
-from swarmcache.engine.wire.local import CachedFile, Keeper
+from swarmcache.engine.wire.local import FileListed, Keeper
 from swarmcache.tools.cache.local import FileTable
 
 PATH = "/nfs/projects/speech/" + "模型/long-directory/" * 6 + "model.safetensors"
@@ -12,7 +12,7 @@ PATH = "/nfs/projects/speech/" + "模型/long-directory/" * 6 + "model.safetenso
 def lines(width, **fields):
     values = dict(path=PATH.encode(), version_id="", size_bytes=1023 << 30, age_s=119.0, idle_s=1.0)
     values |= dict(copies=[], pinned_by=["ann"], verified=True, in_use=False, cached_by=["ann"])
-    file = CachedFile(**values | {"replicas_elsewhere": 2} | fields)
+    file = FileListed(**values | {"replicas_elsewhere": 2} | fields)
     table = FileTable(file, width)
     return table.heading(), table.row(file)
 

@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.engine.logic.eviction_figures import describe_evictions
-from swarmcache.engine.wire.control import Evictions
+from swarmcache.engine.wire.control import EvictionReport
 from swarmcache.tools.logic.history import RINGS, History
 
 START_S = 1_800_000_000.0
@@ -17,7 +17,7 @@ def totals(peer_bytes=0, fallbacks=None, evictions=None, **read_bytes):
         "requests": 0,
         "hits": 0,
         "fallbacks": fallbacks or {},
-        "evictions": describe_evictions(evictions or Evictions()),
+        "evictions": describe_evictions(evictions or EvictionReport()),
         "file_servers": [
             {"name": name, "read_bytes": size_bytes, "ran_out": 0}
             for name, size_bytes in read_bytes.items()
@@ -50,8 +50,8 @@ def test_each_step_holds_the_increase_that_was_recorded_during_it(samples):
 
 def test_a_period_has_only_its_own_evictions():
     history = History(totals(), START_S)
-    history.record(totals(evictions=Evictions(100, 0, (1, 1))), START_S + 1)
-    history.record(totals(evictions=Evictions(500, 70, (1, 2, 3))), START_S + 1000)
+    history.record(totals(evictions=EvictionReport(100, 0, (1, 1))), START_S + 1)
+    history.record(totals(evictions=EvictionReport(500, 70, (1, 2, 3))), START_S + 1000)
 
     history.check()
     minutes, hour, *_ = history.describe()

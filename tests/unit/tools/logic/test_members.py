@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from swarmcache.engine.wire.control import NodeAddress
-from swarmcache.membership.logic.gossip.members import Member
+from swarmcache.membership.logic.gossip.members import MemberRecord
 from swarmcache.membership.logic.gossip.records import (
     DiskHealth,
     MemberState,
@@ -19,7 +19,7 @@ from swarmcache.tools.logic.placement import KnownNode
 
 PROFILE = NodeProfile(NodeAddress("b:7381", 7382, "b"), "rack 1", "1.2", 900)
 STATUS = NodeStatus(500, 300, 20, 3, 1)
-MEMBER = Member(PROFILE, STATUS, MemberState.ALIVE, 40.0)
+MEMBER = MemberRecord(PROFILE, STATUS, MemberState.ALIVE, 40.0)
 
 
 def test_members_are_listed_by_address_with_their_age() -> None:

@@ -11,7 +11,7 @@ from rich.cells import cell_len
 
 from swarmcache.engine.logic.eviction_figures import describe_evictions
 from swarmcache.engine.terminal.layout import Column, Row, table
-from swarmcache.engine.wire.control import Evictions
+from swarmcache.engine.wire.control import EvictionReport
 from swarmcache.tools.status.tables import Limits, status_lines
 
 LUSTRE = "10.141.0.11@o2ib,10.141.0.12@o2ib:10.141.0.13@o2ib:/scratch"
@@ -230,7 +230,10 @@ def test_a_node_that_has_lost_one_of_its_disks_is_not_ok() -> None:
 
 
 def test_evictions_are_shown_with_their_median_age() -> None:
-    own, everywhere = Evictions(GIB, 0, (1,)), Evictions(8 * GIB, 3 * GIB, (1, 0, 0, 3, 1))
+    own, everywhere = (
+        EvictionReport(GIB, 0, (1,)),
+        EvictionReport(8 * GIB, 3 * GIB, (1, 0, 0, 3, 1)),
+    )
     status = {
         "node": {"evictions": describe_evictions(own)},
         "cluster": {"statistics": {"evictions": describe_evictions(everywhere)}},

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.errors import DaemonUnavailable, UsageError
 from swarmcache.locating.client import FileLocations, Replica
 from swarmcache.tools.submit import scheduler, slurm, slurm_prolog, submit
@@ -165,7 +165,7 @@ def script(text: str, name: str = "job.sh") -> str:
 
 
 def run(*words: str, wait: bool = False, prefetch: bool = False, dry_run: bool = False) -> int:
-    client = Client(b"/missing")
+    client = BaseClient(b"/missing")
     return submit.run_submit(
         list(words), client=client, wait=wait, prefetch=prefetch, dry_run=dry_run
     )
@@ -731,7 +731,7 @@ def test_the_qsub_of_another_scheduler_gets_no_extra_options(
 def test_after_any_error_the_job_is_submitted_unchanged(
     programs: Programs, files: Files, monkeypatch: pytest.MonkeyPatch, fault: Exception
 ) -> None:
-    def fail(client: Client, paths: list[bytes], **_: object) -> Iterator[FileLocations]:
+    def fail(client: BaseClient, paths: list[bytes], **_: object) -> Iterator[FileLocations]:
         raise fault
 
     monkeypatch.setattr(submit, "locate_files", fail)

@@ -12,7 +12,7 @@ from blake3 import blake3
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
 from swarmcache.disk import Cache
 from swarmcache.engine.client import cache_client
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.store.space import UserLimits
 from swarmcache.engine.wire.local import (
@@ -43,7 +43,7 @@ def clients(tmp_path_factory):
     with LocalDaemons(tmp_path_factory.mktemp("daemons")) as local, ExitStack() as stack:
         local.start_tracker()
         nodes = [local.start_daemon(name, settings) for name in ("writer", "peer")]
-        yield [stack.enter_context(Client(bytes(node.socket))) for node in nodes]
+        yield [stack.enter_context(BaseClient(bytes(node.socket))) for node in nodes]
 
 
 def make_files(directory, count):

@@ -21,9 +21,9 @@ from blake3 import blake3
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.disk import Cache
 from swarmcache.engine.client import slot as write_slot
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.local_socket import Connection, parse_answer
-from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.slot import HeldSlot
 from swarmcache.engine.config import load
 from swarmcache.engine.daemon.credentials import ClientFile
 from swarmcache.engine.daemon.local.dispatch import Dispatcher
@@ -72,11 +72,11 @@ class Node:
         self.daemon = local.start_daemon("one", self.settings)
 
     @contextmanager
-    def slot(self) -> Iterator[Slot]:
+    def slot(self) -> Iterator[HeldSlot]:
         """A client that has requested a slot."""
         fd = os.open(self.server, os.O_PATH)
-        with Client(os.fsencode(self.daemon.socket)) as client:
-            slot = Slot(client.connections, fd)
+        with BaseClient(os.fsencode(self.daemon.socket)) as client:
+            slot = HeldSlot(client.connections, fd)
             slot.begin()
             try:
                 yield slot
@@ -115,7 +115,7 @@ def mortal(tmp_path: Path) -> Iterator[Node]:
 
 
 def nothing() -> None:
-    """A callback for ``Slot.wait``."""
+    """A callback for ``HeldSlot.wait``."""
 
 
 # --- slots ---------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ def test_a_slot_is_exclusive_until_it_is_closed(node: Node) -> None:
     wait_until(lambda: node.used() == 0, PATIENCE_S, "the slot to be free")
 
 
-def is_granted(slot: Slot) -> bool:
+def is_granted(slot: HeldSlot) -> bool:
     return now_s() < slot._until_s
 
 
@@ -201,7 +201,7 @@ def test_losing_the_tracker_does_not_block_writers(mortal: Node, tmp_path: Path)
         if progress.done_bytes and tracker.process.poll() is None:
             tracker.kill()
 
-    with Client(os.fsencode(mortal.daemon.socket)) as client:
+    with BaseClient(os.fsencode(mortal.daemon.socket)) as client:
         (outcome,) = copy_files(
             client, [os.fsencode(source)], os.fsencode(mortal.server), on_progress=end_it
         )

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from swarmcache.writeback.logic.late_entries import (
     Change,
-    Directory,
     File,
+    ListedDirectory,
     Verdict,
     await_growing,
     decide,
@@ -17,9 +17,9 @@ from swarmcache.writeback.logic.late_entries import (
 )
 
 NONE, LOGGED, GROWN, REWRITTEN, REMOVED = Change
-CHECKPOINT = Directory(is_checkpoint=True, suggests_checkpoint=True)
-SUGGESTIVE = Directory(suggests_checkpoint=True)
-GONE = Directory(is_removed=True)
+CHECKPOINT = ListedDirectory(is_checkpoint=True, suggests_checkpoint=True)
+SUGGESTIVE = ListedDirectory(suggests_checkpoint=True)
+GONE = ListedDirectory(is_removed=True)
 
 
 def data(change=NONE, at=5, **facts):
@@ -43,7 +43,9 @@ def judge(tree, late=""):
     """The verdict's sets that are not empty, as text. Unlisted directories exist at both ends."""
     entries = {f"/r/{name}".encode(): entry for name, entry in tree.items()}
     files = {path: each for path, each in entries.items() if isinstance(each, File)}
-    directories = {above: Directory(is_new=False) for path in entries for above in parents(path)}
+    directories = {
+        above: ListedDirectory(is_new=False) for path in entries for above in parents(path)
+    }
     directories |= {path: each for path, each in entries.items() if path not in files}
 
     verdict = decide(files, directories, {f"/r/{name}".encode() for name in late.split()})
@@ -76,7 +78,7 @@ def test_no_later_version_stands_in_for_a_marker_or_checkpoint(file, at_first, o
 @pytest.mark.parametrize(
     ("directory", "expected"),
     [
-        (Directory(), {"saves": "d"}),
+        (ListedDirectory(), {"saves": "d"}),
         (SUGGESTIVE, {"saves": "d"}),
         (SUGGESTIVE._replace(has_checkpoints=True), {}),
         (CHECKPOINT, {"unfinished": "d", "saves": "d"}),
@@ -103,11 +105,11 @@ def test_a_checkpoint_that_lacks_a_file_is_unfinished(file):
 @pytest.mark.parametrize(
     ("directory", "is_from_start", "unfinished", "saves"),
     [
-        (Directory(), True, "d d/b", "d/b"),
-        (Directory(), False, "d/b", "d/b"),
+        (ListedDirectory(), True, "d d/b", "d/b"),
+        (ListedDirectory(), False, "d/b", "d/b"),
         (SUGGESTIVE, False, "d d/b", "d d/b"),
-        (Directory(is_new=False), True, "d/b", "d/b"),
-        (Directory(has_checkpoints=True), True, "d/b", "d/b"),
+        (ListedDirectory(is_new=False), True, "d/b", "d/b"),
+        (ListedDirectory(has_checkpoints=True), True, "d/b", "d/b"),
     ],
 )
 def test_a_half_saved_file_holds_back_what_may_be_its_checkpoint(
@@ -157,7 +159,7 @@ def test_a_marker_that_may_point_to_removed_data_waits(old, waiting):
 
 def test_the_markers_of_unfinished_data_wait():
     tree = {
-        "top": Directory(),
+        "top": ListedDirectory(),
         "top/a": REPLACED,
         "top/b": REPLACED._replace(mtime_ns=8),
         "top/done": marker(),
@@ -166,10 +168,10 @@ def test_the_markers_of_unfinished_data_wait():
         "log": marker(LOGGED),
         "step": CHECKPOINT,
         "step/config": marker(),
-        "new": Directory(),
+        "new": ListedDirectory(),
         "new/data": data(),
         "new/config": marker(),
-        "meta": Directory(),
+        "meta": ListedDirectory(),
         "meta/newest": marker(),
         "existing/data": data(),
         "existing/done": marker(),
@@ -275,7 +277,7 @@ def test_a_directory_is_incomplete_if_an_entry_of_its_own_is_late_or_unfinished(
 
 
 def test_a_replaced_file_is_no_save_in_a_directory_with_a_neutral_name():
-    assert judge({"d": Directory(), "d/status": marker(REWRITTEN)}) == {}
+    assert judge({"d": ListedDirectory(), "d/status": marker(REWRITTEN)}) == {}
 
 
 def test_a_newer_marker_declares_none_of_several_half_saved_files_complete():
@@ -284,7 +286,7 @@ def test_a_newer_marker_declares_none_of_several_half_saved_files_complete():
     assert "waiting" not in judge(tree)
 
 
-SAVING_RUN = Directory(may_be_checkpoint=True, is_saving=True)
+SAVING_RUN = ListedDirectory(may_be_checkpoint=True, is_saving=True)
 
 
 def test_each_new_run_that_may_be_a_checkpoint_is_awaited_while_it_saves():
@@ -311,7 +313,9 @@ PATHS = st.sampled_from([folder + name for folder in FOLDERS for name in (b"/0.p
 FLAGS = {name: st.booleans() for name in ("may_be_marker", "suggests_checkpoint", "is_fresh")}
 RARELY = st.sampled_from([False, False, False, True])
 # Only a late or grown file makes a directory ``is_saving``.
-DIRECTORIES = st.builds(Directory, st.booleans(), RARELY, *[st.booleans()] * 5, st.just(False))
+DIRECTORIES = st.builds(
+    ListedDirectory, st.booleans(), RARELY, *[st.booleans()] * 5, st.just(False)
+)
 
 
 @given(
@@ -333,14 +337,14 @@ def test_a_calm_pass_publishes_all_whatever_else_is_unchanged(files, unchanged, 
 @pytest.mark.parametrize(
     ("file", "directory", "late", "expected"),
     [
-        (data(LOGGED), Directory(is_new=False), {b"/d/late"}, True),
-        (marker(REWRITTEN), Directory(), set(), True),
-        (data(), Directory(), {b"/d/late"}, False),
+        (data(LOGGED), ListedDirectory(is_new=False), {b"/d/late"}, True),
+        (marker(REWRITTEN), ListedDirectory(), set(), True),
+        (data(), ListedDirectory(), {b"/d/late"}, False),
         (data(), GONE, set(), False),
-        (data(REWRITTEN), Directory(), set(), False),
-        (data(GROWN), Directory(), set(), False),
-        (marker(REWRITTEN, suggests_checkpoint=True), Directory(), set(), False),
-        (marker(REWRITTEN, is_missed=True), Directory(), set(), False),
+        (data(REWRITTEN), ListedDirectory(), set(), False),
+        (data(GROWN), ListedDirectory(), set(), False),
+        (marker(REWRITTEN, suggests_checkpoint=True), ListedDirectory(), set(), False),
+        (marker(REWRITTEN, is_missed=True), ListedDirectory(), set(), False),
     ],
 )
 def test_which_passes_are_calm(file, directory, late, expected):

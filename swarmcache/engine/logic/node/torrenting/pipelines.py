@@ -18,11 +18,11 @@ from dataclasses import dataclass, field
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 from swarmcache.engine.logic.node.events import (
-    ChunkAbsent,
     ChunkArrived,
-    ChunkCorrupt,
+    ChunkMismatched,
     FetchChunk,
-    PeerBusy,
+    PeerLacksChunk,
+    PeerRefused,
     PeerUnreachable,
     SpanCut,
 )
@@ -42,7 +42,9 @@ PIPELINES_MAX = 16
 BUFFERS_MAX_BYTES = PIPELINES_MAX * CHUNK_SIZE_MAX_BYTES
 
 PipelineId = tuple[VersionId, int]  # the version id, and the pipeline's number in that download
-FetchEnded = ChunkArrived | SpanCut | ChunkCorrupt | ChunkAbsent | PeerBusy | PeerUnreachable
+FetchEnded = (
+    ChunkArrived | SpanCut | ChunkMismatched | PeerLacksChunk | PeerRefused | PeerUnreachable
+)
 
 
 @dataclass(slots=True, eq=False)

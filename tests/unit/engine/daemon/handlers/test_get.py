@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.daemon.directory_downloads import DirectoryDownload
+from swarmcache.directories.daemon.directory_downloads import ActiveRequest
 from swarmcache.directories.logic.pack_queue import PackBudget
 from swarmcache.directories.logic.request import DirectoryRequest, Goal
 from swarmcache.disk import Cache
@@ -256,7 +256,7 @@ async def test_only_admins_see_the_paths_of_other_users_downloads(
     }
     monkeypatch.setattr(status, "is_admin", lambda _: everything)
     request = DirectoryRequest(Goal(0.0), PackBudget(), 5.0)
-    directories = [DirectoryDownload(it.version.path, it.interest.user, request) for it in fetching]
+    directories = [ActiveRequest(it.version.path, it.interest.user, request) for it in fetching]
     monkeypatch.setattr(asking.context.directory_downloads, "distinct", lambda: directories)
 
     reader, writer = await asking.ask()

@@ -25,7 +25,7 @@ from swarmcache.engine.daemon.sources.examiner import SourceExaminer, SourceFile
 from swarmcache.engine.daemon.sources.reader import Source
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
 from swarmcache.system import procfs
-from swarmcache.system.files.mount_table import Mount, MountTable, find_mount
+from swarmcache.system.files.mount_table import MountEntry, MountTable, find_mount
 from testbed.box import REPOSITORY
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.users import ANN
@@ -238,7 +238,7 @@ def test_a_file_below_a_configured_prefix_is_shared_and_uses_that_file_server(
 
 def mounted(examiner: SourceExaminer, fs_type: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pretend that every path is on a file system of this type."""
-    mounts = {b"/": Mount(b"/", fs_type, "nfs01:/export")}
+    mounts = {b"/": MountEntry(b"/", fs_type, "nfs01:/export")}
     monkeypatch.setattr(examiner._mounts, "current", lambda: mounts)
 
 
@@ -281,7 +281,7 @@ def test_a_user_mount_cannot_impersonate_a_file_server(
     """Otherwise a user whose mount hangs could occupy all slots of that file server."""
     options = {"file_servers.corpora.paths": [str(file.parent)]}
     examiner = SourceExaminer(load(options, {}, Path("/dev/null")))
-    own = Mount(os.fsencode(file.parent), "fuse.sshfs", "nfs01:/export", uid=ANN)
+    own = MountEntry(os.fsencode(file.parent), "fuse.sshfs", "nfs01:/export", uid=ANN)
     monkeypatch.setattr(examiner._mounts, "current", lambda: {own.point: own})
 
     source = examine(examiner, file)
@@ -311,9 +311,9 @@ def test_a_batch_gives_the_same_versions_as_single_calls(
     files = [tmp_path / name for name in names]
     for file in files:
         file.write_text(file.name)
-    local = Mount(b"/", "ext4", "/dev/sda")
+    local = MountEntry(b"/", "ext4", "/dev/sda")
     # a file mounted over a file
-    over = Mount(os.fsencode(files[2].resolve()), "nfs", "nfs01:/export")
+    over = MountEntry(os.fsencode(files[2].resolve()), "nfs", "nfs01:/export")
     monkeypatch.setattr(examiner._mounts, "current", lambda: {b"/": local, over.point: over})
     with ExitStack() as stack:
         fds = [stack.enter_context(file.open("rb")).fileno() for file in files]
@@ -359,7 +359,7 @@ def test_the_mount_table_knows_the_owner_of_a_fuse_mount(
 
     (mount,) = table._read().values()
 
-    assert mount == Mount(b"/home/ann/mnt", fs_type, "nfs01:/export", uid, mount_id=36)
+    assert mount == MountEntry(b"/home/ann/mnt", fs_type, "nfs01:/export", uid, mount_id=36)
 
 
 @pytest.mark.parametrize(

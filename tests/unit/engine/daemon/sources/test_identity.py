@@ -12,18 +12,18 @@ from swarmcache.chunks import FileVersion, origin_of
 from swarmcache.engine.config import load
 from swarmcache.engine.daemon.sources.identity import Identities
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.system.files.mount_table import Mount
+from swarmcache.system.files.mount_table import MountEntry
 from swarmcache.system.files.server_stat import server_stat
 
 PATH = b"/scratch/file"
 SECOND_NS = 1_700_000_000 * 10**9
 PRECISE_NS = SECOND_NS + 123_456_789
-NFS = Mount(b"/scratch", "nfs4", "nfs01:/export")
-LUSTRE = Mount(b"/scratch", "lustre", "10.0.0.1@o2ib:/work")
-SSHFS = Mount(b"/scratch", "fuse.sshfs", "fs:/export")
-MERGERFS = Mount(b"/scratch", "fuse.mergerfs", "disk1:disk2")
-BEEOND = Mount(b"/scratch", "beegfs", "beegfs_ondemand")
-EXT4 = Mount(b"/scratch", "ext4", "/dev/sda1")
+NFS = MountEntry(b"/scratch", "nfs4", "nfs01:/export")
+LUSTRE = MountEntry(b"/scratch", "lustre", "10.0.0.1@o2ib:/work")
+SSHFS = MountEntry(b"/scratch", "fuse.sshfs", "fs:/export")
+MERGERFS = MountEntry(b"/scratch", "fuse.mergerfs", "disk1:disk2")
+BEEOND = MountEntry(b"/scratch", "beegfs", "beegfs_ondemand")
+EXT4 = MountEntry(b"/scratch", "ext4", "/dev/sda1")
 NAMED = {"file_servers.work.paths": ["/scratch"]}
 NODE_LOCAL = {"daemon.node_local_paths": ["/scratch"]}
 
@@ -51,12 +51,12 @@ def test_nodes_share_other_file_systems_only_when_the_settings_name_them(mount):
 
 
 def test_a_users_mount_of_a_local_image_is_not_shared():
-    mount = Mount(b"/scratch", "fuse.squashfuse", "squashfuse", uid=1000)
+    mount = MountEntry(b"/scratch", "fuse.squashfuse", "squashfuse", uid=1000)
 
     assert seen(mount) != seen(mount, "two")
 
 
-USERS_MOUNT = Mount(b"/scratch", "fuse.daos", "dfuse", uid=1000)
+USERS_MOUNT = MountEntry(b"/scratch", "fuse.daos", "dfuse", uid=1000)
 
 
 def test_paths_apply_to_a_users_mount_in_that_users_daemon(monkeypatch):
@@ -88,7 +88,7 @@ def test_a_users_mount_that_is_not_shared_is_reported_once(
 
 @pytest.mark.parametrize("fs_type", ["afs", "dvs", "gfs2", "ocfs2", "nfs4", "fuse.sshfs"])
 def test_every_type_that_nodes_share_is_remote(fs_type):
-    mount = Mount(b"/scratch", fs_type, "/dev/shared")
+    mount = MountEntry(b"/scratch", fs_type, "/dev/shared")
 
     assert seen(mount) == seen(mount, "two")
     assert mount.remote
@@ -174,7 +174,7 @@ def test_server_stat_agrees_with_stat(tmp_path):
 def test_only_an_inode_and_a_ctime_below_milliseconds_outweigh_the_servers_name(
     mount, fraction_ns, is_same
 ):
-    other = Mount(mount.point, mount.fs_type, "other:/export")
+    other = MountEntry(mount.point, mount.fs_type, "other:/export")
     ctime_ns = SECOND_NS + fraction_ns
 
     assert (seen(mount, ctime_ns=ctime_ns) == seen(other, ctime_ns=ctime_ns)) == is_same

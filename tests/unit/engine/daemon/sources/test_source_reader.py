@@ -16,7 +16,7 @@ from swarmcache.engine.daemon.credentials import Credentials, is_acting_as
 from swarmcache.engine.daemon.sources import reader
 from swarmcache.engine.daemon.sources.range_reader import RangeSink, read_range
 from swarmcache.engine.wire.relay import bucket_path
-from swarmcache.system.files.mount_table import Mount
+from swarmcache.system.files.mount_table import MountEntry
 from tests.support.users import ANN
 
 DATA = os.urandom(300_000)
@@ -111,7 +111,7 @@ def test_the_source_is_opened_as_its_client(mock):
 def test_only_large_files_on_those_file_systems_are_opened_again(
     monkeypatch, fs_type, size_bytes, flags
 ):
-    monkeypatch.setattr(reader, "find_mount", lambda *_: Mount(b"/", fs_type, "server"))
+    monkeypatch.setattr(reader, "find_mount", lambda *_: MountEntry(b"/", fs_type, "server"))
 
     with closing(reader.SourceReader(load({}, {}, Path(os.devnull)))) as sources:
         assert sources.reopen_flags(FileVersion(b"/file", size_bytes, 1)) == flags
@@ -136,7 +136,7 @@ def test_a_small_memory_limit_allows_neither_long_pieces_nor_spare_memory(
     [("fuse.rclone", None, 1), ("fuse.rclone", 4, 4), ("fuse.s3fs", None, 32)],
 )
 def test_rclone_gets_one_stream_by_default(monkeypatch, fs_type, setting, streams_max):
-    monkeypatch.setattr(reader, "find_mount", lambda *_: Mount(b"/", fs_type, "server"))
+    monkeypatch.setattr(reader, "find_mount", lambda *_: MountEntry(b"/", fs_type, "server"))
     options = {"file_servers.server.streams_max": setting} if setting else {}
 
     with closing(reader.SourceReader(load(options, {}, Path(os.devnull)))) as sources:

@@ -89,7 +89,7 @@ async def test_nothing_of_a_corrupt_span_is_stored(download, offset):
     corrupt = bytearray(DATA)
     corrupt[offset] ^= 1
 
-    assert isinstance(await download.fetch(0, 4, corrupt), events.ChunkCorrupt)
+    assert isinstance(await download.fetch(0, 4, corrupt), events.ChunkMismatched)
 
     await download.fetch(0, 4)
     assert download.cached() == DATA

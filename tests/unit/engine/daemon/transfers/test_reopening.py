@@ -6,7 +6,7 @@ import pytest
 
 from swarmcache.engine.daemon.sources import reader
 from swarmcache.engine.logic.node import events
-from swarmcache.system.files.mount_table import Mount
+from swarmcache.system.files.mount_table import MountEntry
 from tests.support.engine.daemon.driven_downloads import OfFile, bench
 
 __all__ = ["bench"]  # fixture
@@ -21,7 +21,7 @@ async def test_the_file_system_decides_on_a_second_open(bench, monkeypatch, fs_t
         opened.append(os.path.realpath(os.fsencode(path)))
         return real_open(path, *arguments, **options)
 
-    monkeypatch.setattr(reader, "find_mount", lambda *_: Mount(b"/", fs_type, "server"))
+    monkeypatch.setattr(reader, "find_mount", lambda *_: MountEntry(b"/", fs_type, "server"))
     monkeypatch.setattr(reader, "MEMBER_MAX_BYTES", 0)
     monkeypatch.setattr(os, "open", note_open)
 

@@ -215,7 +215,7 @@ def test_a_pipeline_that_is_cut_goes_to_a_download_that_the_peer_has_refused(nod
     fetch, *_ = node.get(BIG)
     node.get(SMALL)
     node.wait(SPAN_MAX_S + INSTANT_S)
-    node.end(node.flying[-1], ev.PeerBusy)
+    node.end(node.flying[-1], ev.PeerRefused)
 
     following = of(ev.FetchChunk, node.end_cut(fetch, 2))
 

@@ -16,7 +16,7 @@ from swarmcache.engine.logic.node.events import (
 from swarmcache.engine.wire.control import (
     LOADS_MAX,
     DiskStatus,
-    Evictions,
+    EvictionReport,
     Heartbeat,
     Join,
     NodeIncrease,
@@ -114,12 +114,12 @@ def test_fallbacks_are_reported_once_within_a_second_and_later_heartbeats_do_not
 
 def test_each_eviction_is_reported_once() -> None:
     bench = Bench()
-    first = Evictions(100, 0, (1,), 30)
+    first = EvictionReport(100, 0, (1,), 30)
     bench.apply(DiskMeasured(DiskStatus(), 0, first))
     assert increases(bench, 30.0) == [NodeIncrease(evictions=first)]
 
-    bench.apply(DiskMeasured(DiskStatus(), 0, Evictions(300, 50, (1, 1), 130)))
-    assert increases(bench, 30.0) == [NodeIncrease(evictions=Evictions(200, 50, (0, 1), 100))]
+    bench.apply(DiskMeasured(DiskStatus(), 0, EvictionReport(300, 50, (1, 1), 130)))
+    assert increases(bench, 30.0) == [NodeIncrease(evictions=EvictionReport(200, 50, (0, 1), 100))]
 
     bench.apply(FallbacksCounted({"timeout": 1}))
     assert increases(bench, 30.0) == [NodeIncrease(0, {"timeout": 1})]

@@ -18,7 +18,7 @@ from swarmcache.engine.logic.node.events import (
     AnswerStatus,
     CheckCopy,
     ChunkArrived,
-    ChunkCorrupt,
+    ChunkMismatched,
     ChunksRecovered,
     CopyWanted,
     DialPeer,
@@ -1266,7 +1266,7 @@ def test_a_peer_with_corrupt_data_is_avoided_for_a_while_in_all_torrents() -> No
     bench.meet(HIGHER, file, other)
     bench.from_peer(HIGHER, have(file, 0))
 
-    effects = bench.apply(ChunkCorrupt(file.version_id, 0, HIGHER.node))
+    effects = bench.apply(ChunkMismatched(file.version_id, 0, HIGHER.node))
 
     assert of(DistrustPeer, effects) == [DistrustPeer(HIGHER.node)]
     assert {report.version_id for report in sent(ReportCorrupt, effects)} == {

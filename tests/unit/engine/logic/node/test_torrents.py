@@ -50,7 +50,7 @@ class Node(Bench):
 
     def refuse(self, file=FILE):
         for fetch in self.outstanding(file):
-            self.end(fetch, ev.PeerBusy)
+            self.end(fetch, ev.PeerRefused)
 
     def delay(self, holder=LOWER):
         return self.from_peer(holder, Have(FILE.version_id, [], b"", delayed=True))

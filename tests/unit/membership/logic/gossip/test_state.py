@@ -29,7 +29,7 @@ from swarmcache.membership.logic.gossip.events import (
     TimePassed,
     TryConnect,
 )
-from swarmcache.membership.logic.gossip.members import Member
+from swarmcache.membership.logic.gossip.members import MemberRecord
 from swarmcache.membership.logic.gossip.payloads import (
     Ack,
     Digests,
@@ -75,7 +75,7 @@ from swarmcache.membership.logic.gossip.records import (
     status_body,
 )
 from swarmcache.membership.logic.gossip.sender import OVERHEAD_BYTES
-from swarmcache.membership.logic.gossip.state import Gossip
+from swarmcache.membership.logic.gossip.state import GossipState
 from swarmcache.membership.logic.gossip.suspicion import RECORD_AGE_MAX_S, TOMBSTONE_S, WARNED_S
 
 EPOCH = 1_000
@@ -92,7 +92,7 @@ class Alone:
     """A state machine whose peers are played by the test."""
 
     def __init__(self, others: int, *, budget_bytes_per_s: float = 12_000.0) -> None:
-        self.machine = Gossip(
+        self.machine = GossipState(
             profile_of("self:1"), EPOCH, Random(1), budget_bytes_per_s=budget_bytes_per_s
         )
         self.now_s = 0.0
@@ -183,7 +183,7 @@ class Alone:
         member = self.machine.members.find(name)
         return None if member is None else member.state
 
-    def known(self) -> list[Member]:
+    def known(self) -> list[MemberRecord]:
         return self.machine.members.all(self.machine.hangs_since_s(self.now_s))
 
 
@@ -803,7 +803,7 @@ def test_invented_members_cannot_overflow_the_table(
 def test_a_requester_gets_its_missing_members_with_profiles() -> None:
     alone = Alone(5)
     stranger = profile_of("new:1")
-    known = Gossip(stranger, EPOCH, Random(1))
+    known = GossipState(stranger, EPOCH, Random(1))
     own = [alone.status("new:1", 1), encode_profiles([pack_profile(stranger)])]
     for name in alone.names[:3]:
         profile = encode_profiles([pack_profile(profile_of(name))])
