@@ -64,8 +64,8 @@ FIRST_EPOCH = 1_700_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """``loss``: the packet loss rate. ``period_s``: see ``GossipState``. ``tries``: the number of nodes
-    affected, in scenarios that affect only some."""
+    """``loss``: the packet loss rate. ``period_s``: see ``GossipState``. ``tries``: the number
+    of nodes affected, in scenarios that affect only some."""
 
     nodes: int
     seed: int
