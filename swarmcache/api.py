@@ -15,7 +15,7 @@ import os
 from collections.abc import Iterable
 
 # A later import of these two could outlast a timeout.
-from swarmcache.engine.client import branches, lanes  # noqa: F401
+from swarmcache.engine.client import by_mount, parallel_parts  # noqa: F401
 from swarmcache.engine.client import daemon_client as client
 from swarmcache.engine.client.answers import Answer, Progress
 from swarmcache.engine.client.daemon_client import AnyPath

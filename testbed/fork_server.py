@@ -169,9 +169,9 @@ def _import_everything():
 
     import swarmcache.cli
     import swarmcache.directories.client.agent
-    import swarmcache.engine.client.branches
+    import swarmcache.engine.client.by_mount
     import swarmcache.engine.client.directory_options
-    import swarmcache.engine.client.lanes
+    import swarmcache.engine.client.parallel_parts
     import swarmcache.engine.config.listing
     import swarmcache.inputs.bundle_get
     import swarmcache.peer

@@ -16,7 +16,7 @@ from itertools import chain
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, NewCopy
 from swarmcache.engine.client.batches import looking_ahead, opened_sources
 from swarmcache.engine.client.cache_client import ask
-from swarmcache.engine.client.holds import Holder
+from swarmcache.engine.client.holds import Holds
 from swarmcache.engine.client.listing import Listing
 from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.wire.local import LOCATIONS_FILES_MAX, FileListed, Ls, Rm
@@ -77,8 +77,8 @@ class Rollback:
         # By member: the directories at and below its place that exist, with the names in each.
         self._names: dict[bytes, dict[bytes, set[bytes]]] = defaultdict(dict)
 
-        with closing(Holder(connections)) as holder:
-            is_cached = cache(lambda path: bool(holder.take_unit(Answer(path, path))))
+        with closing(Holds(connections)) as holds:
+            is_cached = cache(lambda path: bool(holds.take_directory(Answer(path, path))))
             for member, place in looking_ahead(self._with_place, members):
                 if place is None:
                     continue
@@ -143,11 +143,11 @@ class Rollback:
 
     def _remove(self, copies: set[bytes]) -> None:
         """Remove these paths, but not the other copies to which their links lead."""
-        with closing(Holder(self._connections)) as holder:
+        with closing(Holds(self._connections)) as holds:
             for directory in filter(os.path.isdir, copies):
                 for target in Listing(directory).link_targets.values():
                     if target not in copies and user_directory_of(target):
-                        holder.take(target)
+                        holds.take(target)
             if copies:
                 list(ask(self._connections, Rm(sorted(copies), spare_held=True)))
 

@@ -168,7 +168,7 @@ class OrderedWrites(Generic[Item, Result]):
     def _overlapped(self) -> Generator[Result, None, None]:
         """Yield the results of items that run side by side, until one gives way."""
         self._order.overlaps = True
-        call = CallState.for_branches(supervises=False)
+        call = CallState.for_other_threads(supervises=False)
         if not start_thread(call.run_here, self._run_all):
             return
 

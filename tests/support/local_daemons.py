@@ -42,7 +42,7 @@ COMMAND_AS = [
     f"import contextlib, io, os, sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n{NO_SWARMS}"
     "from swarmcache.cli import main\n"
     "from swarmcache.engine.commands.app import run\n"
-    "from swarmcache.engine.client import branches, directory_options, lanes\n"
+    "from swarmcache.engine.client import by_mount, directory_options, parallel_parts\n"
     "from swarmcache.inputs import bundle_get\n"
     "from swarmcache.tools.doctor import checks\n"
     "import encodings.idna\n"

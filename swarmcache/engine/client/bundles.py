@@ -1,8 +1,8 @@
 """Reads bundles, which are files that list one path per line, and writes the lists of their copies.
 
 A line is a path of arbitrary bytes, ended by a newline (optional on the last line). A relative path
-starts at the bundle's real directory. A member may be a directory. Bundles do not nest: a member
-that is a bundle is treated as an ordinary file.
+starts at the bundle's real directory. A line may name a directory. Bundles do not nest: one that
+another bundle lists is treated as an ordinary file.
 
 Blanks, quotes, ``~``, ``$`` and ``#`` are legal in names, so a line with them is first tried as it
 stands. If no such file exists, it is a comment, a blank line, or a path as typed for a shell. Only
@@ -128,7 +128,7 @@ def parse_bundle(
 def _refuse_urls(lines: list[bytes], directory: bytes, exists: Callable[[bytes], bool]) -> None:
     """Raise SourceUnreadable for an ``s3://`` URL. A local path of that spelling wins."""
     for number, line in enumerate(lines, 1):
-        is_like_url = any(each.startswith(BUCKET_SCHEME) for each in _readings(_stripped(line)))
+        is_like_url = any(each.startswith(BUCKET_SCHEME) for each in _spellings(_stripped(line)))
         if is_like_url and not exists(_parse_line(line, directory, exists)):
             raise SourceUnreadable(
                 f"line {number} is an s3:// URL, which a bundle cannot list",
@@ -160,7 +160,7 @@ def _split_at_cr(line: bytes, directory: bytes, exists: Callable[[bytes], bool])
 def _parse_line(line: bytes, directory: bytes, exists: Callable[[bytes], bool]) -> bytes:
     """Turn a line into an absolute path; a comment or blank line stays as it is.
 
-    The line is tried literally and then as each of its ``_readings``. The result is the first path
+    The line is tried literally and then as each of its ``_spellings``. The result is the first path
     that exists, or else the last.
     """
     path = _joined(directory, line)
@@ -168,8 +168,8 @@ def _parse_line(line: bytes, directory: bytes, exists: Callable[[bytes], bool]) 
     text = _stripped(line.removeprefix(BYTE_ORDER_MARK))
     if not text or text.startswith(b"#"):
         return path if exists(path) else line
-    for reading in _readings(text):
-        cleaned = os.path.join(directory, reading)
+    for spelling in _spellings(text):
+        cleaned = os.path.join(directory, spelling)
         if cleaned != path and exists(path):
             break
         path = cleaned
@@ -180,7 +180,7 @@ def _stripped(line: bytes) -> bytes:
     return line.decode(errors="surrogateescape").strip(" \t\r\xa0").encode(errors="surrogateescape")
 
 
-def _readings(text: bytes) -> Iterator[bytes]:
+def _spellings(text: bytes) -> Iterator[bytes]:
     """Yield the text, then without its quotes, then with ``~`` and variables expanded."""
     yield text
     if len(text) > 2 and text[:1] == text[-1:] and text[:1] in _QUOTES:

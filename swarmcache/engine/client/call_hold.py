@@ -1,5 +1,8 @@
 """The hold that keeps the copies of a call until the call returns.
 
+``get a b`` has cached "a" and is still fetching "b" when another job needs room. Without a hold,
+"a" could be evicted before the caller has seen its path.
+
 Each request of the call carries the hold's number, and the daemon holds what that request asks for
 (``daemon/local/call_holds.py``). The daemon ends the hold when all connections that have carried
 the number are closed, so the call keeps one of them out of the pool. This costs no round trip.
@@ -14,8 +17,10 @@ from _thread import allocate_lock
 
 from swarmcache.engine.client.local_socket import Connection, Connections, request_line
 
-# The number must differ from those of the user's other calls, in any process.
-_NUMBER_BYTES = 7
+
+def new_call_number() -> int:
+    """A number that differs from those of the user's other calls, in any process."""
+    return int.from_bytes(os.urandom(7))
 
 
 class CallHold:
@@ -23,10 +28,10 @@ class CallHold:
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._number = int.from_bytes(os.urandom(_NUMBER_BYTES))
+        self._number = new_call_number()
         self._pid = os.getpid()
         self._lock = allocate_lock()
-        self._carrier: Connection | None = None  # keeps the hold alive between requests
+        self._kept: Connection | None = None  # keeps the hold alive between requests
         self._ended = False
 
     @property
@@ -42,15 +47,15 @@ class CallHold:
         with self._lock:
             if self._ended:
                 connection.close()
-            elif self._carrier is None:
-                self._carrier = connection
+            elif self._kept is None:
+                self._kept = connection
             else:
                 return False
         return True
 
     def free_connection(self) -> bool:
         """End the hold early if that frees a connection, for a call that can get no other."""
-        if self._carrier is None:
+        if self._kept is None:
             return False
         self.end()
         return True
@@ -61,16 +66,16 @@ class CallHold:
             return
         with self._lock:
             self._ended = True
-            carrier, self._carrier = self._carrier, None
-        if carrier is None:
+            connection, self._kept = self._kept, None
+        if connection is None:
             return
 
         line = request_line("release", hold=self._number)
         try:
-            is_sent = carrier.send_what_fits(line) == len(line)
+            is_sent = connection.send_what_fits(line) == len(line)
         except OSError:  # the daemon has exited, and its holds are gone
             is_sent = False
         if is_sent:
-            self._connections.give_back(carrier)
+            self._connections.give_back(connection)
         else:
-            carrier.close()
+            connection.close()

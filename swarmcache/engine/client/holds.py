@@ -1,5 +1,11 @@
 """The client side of holds, which protect copies from eviction.
 
+Job A holds its copy of ``train.hdf``, and job B requests a file for which the cache has no room.
+The daemon evicts other copies for B, or gives B the original path, until A releases the hold.
+
+The daemon holds only a copy that exists. So a client asks for the hold, runs a ``get`` if there is
+no copy, and asks again. If B has had the new copy evicted in between, it repeats that.
+
 A hold ends when its connection closes, so it also ends when its process dies. Holds therefore use
 dedicated connections, which no other request can break. A forked child does not use the connections
 that it inherits; they stay open until both processes have exited.
@@ -88,7 +94,7 @@ class Hold:
 class HoldRequest:
     """The retry logic of ``hold``, shared by the blocking and the asyncio client."""
 
-    def __init__(self, holder: Holder, request: Request) -> None:
+    def __init__(self, holds: Holds, request: Request) -> None:
         """Resolves an ``hf://`` name. Raises SourceUnreadable."""
         try:
             (self.name,) = resolve_single(request).paths
@@ -96,7 +102,7 @@ class HoldRequest:
             problem = f"{os.fsdecode(request.paths[0])!r}: {error.problem}"
             raise SourceUnreadable(problem, remedy=error.remedy) from error
         self.left_s = request.left_s
-        self._holder = holder
+        self._holds = holds
         self._timeout_s = request.left_s()
         self._attempts = 0
         self._abandoned = False
@@ -115,7 +121,7 @@ class HoldRequest:
             return call(lambda _: self._take(answer), [self.name], self.left_s())
         except TimedOut as error:
             self.abandon()
-            return Hold(answer or originals(self._holder.connections, [self.name], error)[0])
+            return Hold(answer or originals(self._holds.connections, [self.name], error)[0])
         except BaseException:
             self.abandon()
             raise
@@ -136,14 +142,14 @@ class HoldRequest:
     def _attempt(self, answer: Answer | None) -> Hold | None:
         """Hold the path as a directory, or else as a file. None asks for another ``get``."""
         if answer is not None:
-            hold = self._holder.take_all(answer, self._timeout_s) or Hold(answer)
+            hold = self._holds.take_all(answer, self._timeout_s) or Hold(answer)
             if hold.held or self._attempts == ATTEMPTS_MAX:
                 return hold
         self._attempts += 1
-        return self._holder.take(openable(self.name), self._timeout_s)
+        return self._holds.take(openable(self.name), self._timeout_s)
 
 
-class Holder:
+class Holds:
     """The holds of one client. Each is requested over a connection that is idle at the time.
 
     Invariant: no thread waits for a connection that is in use. A signal handler that takes or
@@ -197,7 +203,7 @@ class Holder:
         with IMPORTING:
             from swarmcache.engine.client.listing import Listing
 
-        hold = self.take_unit(answer, timeout_s)
+        hold = self.take_directory(answer, timeout_s)
         if hold is not None or isinstance(answer, DirectoryAnswer):
             return hold
 
@@ -206,12 +212,12 @@ class Holder:
             listing = Listing(os.fsencode(answer))
             copies = [os.path.join(listing.root, name) for name in listing.names]
             copies += filter(user_directory_of, listing.link_targets.values())
-            holds = (self.take(copy, timeout_s) for copy in copies)
-            if [stack.enter_context(hold) for hold in holds if hold is not None]:
+            taken = (self.take(copy, timeout_s) for copy in copies)
+            if [stack.enter_context(hold) for hold in taken if hold is not None]:
                 return Hold(answer, stack.pop_all().close)
         return None
 
-    def take_unit(self, answer: Answer, timeout_s: float | None = None) -> Hold | None:
+    def take_directory(self, answer: Answer, timeout_s: float | None = None) -> Hold | None:
         """Hold the directory that is cached as a whole at a path of the cache, or above it."""
         number = next(self._numbers)
         line = request_line("hold_directory", path=os.fsencode(answer), hold=number)

@@ -1,7 +1,8 @@
 """``get`` inside ``run --mount``, where a mounted path is a copy already.
 
-A directory with mounts in it is never scanned here: other jobs would take the copies that this job
-sees for the state of the file server.
+Job A has a copy mounted over ``/nfs/data/train``, and requests ``/nfs/data``. Its scan would see
+that copy, and job B's request would take the result for the state of the file server. So a
+directory with mounts in it is never scanned here.
 """
 
 from __future__ import annotations

@@ -27,13 +27,13 @@ from swarmcache.values.locations import DATA_VARIABLE
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from swarmcache.directories.views.client.follower import Follower
     from swarmcache.engine.client.answers import OnProgress
     from swarmcache.engine.client.call_hold import CallHold
     from swarmcache.engine.client.directory_options import DirectoryOptions
-    from swarmcache.engine.client.files.siblings import Namesakes, Siblings
+    from swarmcache.engine.client.files.siblings import Siblings, Sidecars
     from swarmcache.engine.client.local_socket import Connections
 
     Stage = Callable[["Request"], Iterator[Answer]]  # gives one answer per path, in order
@@ -45,7 +45,7 @@ class Request:
     options: DirectoryOptions | None = None
     bundle: bool | None = False  # whether the paths are bundles; None decides by their names
     all_or_nothing = False  # for each bundle
-    real_paths = False  # list members that are links under their targets' names, as ``cf`` does
+    real_paths = False  # a link in a bundle is answered under its target's name, as ``cf`` does
     at_once = False  # the caller has no use for an answer before it has all
     hold: CallHold | None = None  # keeps the copies until the call returns
     began_ns: int | None = None  # see ``Exchanges``
@@ -80,9 +80,9 @@ class Request:
 
         def renumber(progress: Progress) -> None:
             progress = copy(progress)
-            # The members of a bundle are numbered beyond the paths. They stay distinct.
-            lap, place = divmod(progress.index, len(indexes))
-            progress.index = lap * len(self.paths) + indexes[place]
+            # A bundle's files are numbered beyond the paths. They stay distinct.
+            rounds, position = divmod(progress.index, len(indexes))
+            progress.index = rounds * len(self.paths) + indexes[position]
             report(progress)
 
         return part.replace(on_progress=renumber)
@@ -99,12 +99,10 @@ class Request:
         """
         return None if self.end_s is None else self.end_s - self.spare_s - time.monotonic()
 
-    def exchanges(
-        self, trees: Mapping[bytes, bytes] | None = None, streamed: bool = False
-    ) -> Exchanges:
+    def exchanges(self, *, streamed: bool = False) -> Exchanges:
         """Prepare the conversations with the daemon that request each path as a file."""
         hold = None if streamed else self.hold
-        arguments = (self.connections, self.paths, self.left_s(), self.on_progress, trees)
+        arguments = (self.connections, self.paths, self.left_s(), self.on_progress)
         return Exchanges(*arguments, streamed=streamed, hold=hold, began_ns=self.began_ns)
 
 
@@ -130,7 +128,7 @@ class SiblingCheck:
         self._current: set[bytes] = set()
         self._checked: set[tuple[str, bool, bool]] = set()
         self._follower: Follower | None = None
-        self._namesakes: Namesakes | None = None
+        self._sidecars: Sidecars | None = None
         self._requested: set[bytes] = set()
         self._unrenewed: dict[str, Answer] = {}  # ``Siblings.unrenewed``, by directory
 
@@ -166,24 +164,24 @@ class SiblingCheck:
 
     def _check(self, new: NewCopy) -> None:
         with IMPORTING:
-            from swarmcache.engine.client.files.siblings import Namesakes, Siblings
+            from swarmcache.engine.client.files.siblings import Siblings, Sidecars
 
-        if self._namesakes is None:
-            self._namesakes = Namesakes()
+        if self._sidecars is None:
+            self._sidecars = Sidecars()
             self._current = {answer.copy_path for answer in self._selected}
             self._requested = set(self._request.paths)
         kind = self._kind or Siblings
         siblings = kind(self._request.connections, new, self._current, self._request.end_s)
         is_file = self._kind is None
         if is_file:
-            siblings.renew_namesakes(self._namesakes, self._requested)
+            siblings.renew_sidecars(self._sidecars, self._requested)
 
         key = (os.path.dirname(new), new.replaced, new.in_selection)
         if key not in self._checked:
             self._checked.add(key)
             if is_file:
                 siblings.complete_directory()
-                siblings.restore_hidden()
+                siblings.restore_corrupt()
             siblings.check()
         if siblings.unrenewed is not None:
             self._unrenewed[os.path.dirname(new)] = siblings.unrenewed
@@ -221,9 +219,9 @@ def holding(request: Request, stage: Stage) -> Iterator[Answer]:
         yield from stage(held)
 
 
-def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:
-    """Request each path as a file. ``trees``: see ``Client.get_all``."""
-    return in_time(request, lambda relayed: relayed.exchanges(trees).run())
+def get_files(request: Request) -> Iterator[Answer]:
+    """Request each path as a file."""
+    return in_time(request, lambda each: each.exchanges().run())
 
 
 def in_time(request: Request, stage: Stage) -> Iterator[Answer]:
@@ -247,7 +245,7 @@ def until_timeout(
     """Yield a stage's answers from a thread, and at the timeout ``answer_late``'s for the rest."""
     done = 0
     answers = stream(
-        lambda relay: stage(request.replace(on_progress=relay)),
+        lambda report: stage(request.replace(on_progress=report)),
         request.paths,
         request.call_timeout_s(),
         request.on_progress,

@@ -2,7 +2,7 @@
 
 1. *Resolve* ``hf://`` names to paths. ``s3://`` URLs leave here, for ``inputs/buckets/get.py``.
 2. *Divide* the paths by mount. The later stages can hang, so they run in a call's thread.
-3. *Expand* bundles. Their members may be on any mount, so they begin again at 2.
+3. *Expand* bundles. The paths that they list may be on any mount, and begin again at 2.
 4. *Route* each path, as in the table.
 5. *Check* the siblings of each new copy of a file, before its path is handed out.
 
@@ -93,18 +93,18 @@ def _resolve_hub_names(request: Request) -> Iterator[Answer]:
     return get_with_hub_names(request, _divide)
 
 
-def needs_lanes(request: Request) -> bool:
+def must_divide_by_mount(request: Request) -> bool:
     """Whether one path could take another past the timeout."""
     return request.end_s is not None and len(request.paths) > 1
 
 
 def _divide(request: Request) -> Iterator[Answer]:
-    if not needs_lanes(request):
+    if not must_divide_by_mount(request):
         return _supervise(request)
     with IMPORTING:
-        from swarmcache.engine.client.lanes import Lane, get_by_mount
+        from swarmcache.engine.client.by_mount import MountPart, get_by_mount
 
-    return get_by_mount(request, _supervise, Lane())
+    return get_by_mount(request, _supervise, MountPart())
 
 
 def _supervise(request: Request) -> Iterator[Answer]:
@@ -218,10 +218,10 @@ def _postponed(request: Request) -> set[int]:
 def _get_directories(request: Request) -> Generator[Answer, None, None]:
     if len(request.paths) > 1:  # side by side, so that a slow one cannot use up the timeout
         with IMPORTING:
-            from swarmcache.engine.client.branches import Branches
+            from swarmcache.engine.client.parallel_parts import ParallelParts
 
         parts = [([index], _get_directories) for index in range(len(request.paths))]
-        yield from Branches(request, parts, supervises=False).run(DIRECTORIES_IN_FLIGHT)
+        yield from ParallelParts(request, parts, supervises=False).run(DIRECTORIES_IN_FLIGHT)
         return
     with IMPORTING:
         from swarmcache.directories.client.get import get_tree
@@ -254,14 +254,15 @@ def _get_at_once(request: Request) -> Iterator[Answer]:
     paths, indexes = request.paths, range(len(request.paths))
     ready: dict[int, Answer] = {}
 
-    def fill(relay: OnProgress) -> None:
-        relayed = request.replace(on_progress=relay) if relay else request
+    def fill(report: OnProgress) -> None:
+        reporting = request.replace(on_progress=report) if report else request
         if tries_files_first(request):
-            for index, answer in enumerate(SiblingCheck(relayed).run(relayed.exchanges().run())):
+            answers = SiblingCheck(reporting).run(reporting.exchanges().run())
+            for index, answer in enumerate(answers):
                 if not isinstance(answer, NoFile):
                     ready[index] = answer
         if rest := [index for index in indexes if index not in ready]:
-            ready.update(zip(rest, _route(relayed.part(rest)), strict=True))
+            ready.update(zip(rest, _route(reporting.part(rest)), strict=True))
 
     try:
         call(fill, paths, request.call_timeout_s(), request.on_progress)

@@ -1,5 +1,8 @@
 """The client side of a slot, for a write or a scan.
 
+Two jobs run ``cp`` to a file server that has one slot. The second waits until the first releases
+the slot, or the daemon has taken it away.
+
 The daemon repeatedly sends a deadline until which the client may write, and the client acknowledges
 each one. The client checks its own clock before every block, so after a suspension it notices that
 the deadline has passed, whatever is queued on its socket.

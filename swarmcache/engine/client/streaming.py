@@ -3,11 +3,11 @@
 Each file is requested on a connection of its own, with a hold that ends when the file is consumed.
 The daemon downloads the next files while their requests wait, so no thread runs between two files,
 and the iterator survives a fork. A file is requested again when it is reached, which checks its
-source at that time. So the daemon may end the early request for an object to make room; see
+source at that time. So the daemon may end the read-ahead request for an object to make room; see
 ``daemon/handlers/read_ahead.py``.
 
-Consecutive small files share one request, which takes the *place* of one file in the look-ahead:
-see ``stream_batches.py``.
+Consecutive small files share one request (``stream_requests.py``). Such a batch counts as one file
+towards ``ahead``: with ``ahead=2``, up to three batches are requested at a time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import stat
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, MappingView, Sequence, Set
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import groupby, islice
 from typing import Any, Generic, Self, TypeVar
@@ -26,7 +26,6 @@ from typing import Any, Generic, Self, TypeVar
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.batches import opened_sources
 from swarmcache.engine.client.daemon_client import AnyPath, BaseClient
-from swarmcache.engine.client.files.messages import get_line
 from swarmcache.engine.client.files.source import Relayed, Source, open_source
 from swarmcache.engine.client.holds import Hold, held_copy, silence_limit_s
 from swarmcache.engine.client.local_socket import (
@@ -39,10 +38,11 @@ from swarmcache.engine.client.names import has_bucket_scheme, is_hub_name
 from swarmcache.engine.client.request import originals
 from swarmcache.engine.client.single_name import openable
 from swarmcache.engine.client.small_batches import PATIENCE_S, has_time_for_batch
-from swarmcache.engine.client.stream_batches import (
+from swarmcache.engine.client.stream_requests import (
     BATCH_FILES_MAX,
-    Member,
+    BatchedFile,
     StreamBatch,
+    StreamRequest,
     batch_length,
 )
 from swarmcache.engine.client.threads import (
@@ -62,7 +62,6 @@ BUSY_MAX_S = 10.0
 URL_BUSY_MAX_S = 60.0  # longer, because a URL has no original to fall back to
 BUSY_POLL_S = 0.1
 IDLE_ATTEMPTS_MAX = 3  # releases travel on other connections, and can arrive after a retry
-_HOLD = 1  # the number of a connection's only hold
 _FAILURES = (SourceUnreadable, DaemonUnavailable, BadMessage, OSError)
 Item = TypeVar("Item")
 
@@ -75,47 +74,17 @@ def daemon_is_busy(connections: Connections) -> bool:
     return False
 
 
-class _Request:
-    """A streaming ``get`` of one file. Raises one of ``_FAILURES``."""
-
-    def __init__(
-        self, client: BaseClient, source: Source, wait_s: float | None, *, progress: bool
-    ) -> None:
-        self._pid = os.getpid()
-        self.cancellable = client.connections.cancellable
-        self.connection: Connection = client.connections.connect()
-        try:
-            line = get_line(
-                source.real_path,
-                wait_s,
-                hold=_HOLD,
-                progress=progress,
-                streamed=True,
-                cancellable=self.cancellable,
-            )
-            self.connection.send(line, source.fd)
-        except BaseException:
-            self.connection.close()
-            raise
-
-    def release(self) -> None:
-        """End the hold or the wait, even if a forked child has the connection open too."""
-        if self._pid == os.getpid():
-            self.connection.hang_up()
-        self.connection.close()
-
-
 @dataclass(slots=True, eq=False)
 class _File:
-    """A file that has not been yielded. Its *early* request makes the daemon download it.
+    """A file that has not been yielded. ``read_ahead`` makes the daemon download it.
 
     ``size_bytes``: its size for as long as it may yet join a batch. ``is_unbatched``: while it is
     the current file, no batch begins, and no file beyond ``ahead`` is touched.
-    ``batch``: the one whose place it shares, even if it has a request of its own by now.
+    ``batch``: the one that it has joined, even if it has a request of its own by now.
     """
 
     name: bytes
-    early: _Request | Member | None = None
+    read_ahead: StreamRequest | BatchedFile | None = None
     is_measured: bool = False
     size_bytes: int | None = None
     is_unbatched: bool = False
@@ -123,20 +92,15 @@ class _File:
 
     @property
     def is_requested(self) -> bool:
-        """Whether it has an early request that may bring its copy."""
-        if isinstance(self.early, Member):
-            return self.early.batch.may_bring(self.early.place)
-        return self.early is not None
-
-    @property
-    def place(self) -> object:
-        """What is equal for the files that share a place in the look-ahead."""
-        return self.batch or self
+        """Whether it has a read-ahead request that may bring its copy."""
+        if isinstance(self.read_ahead, BatchedFile):
+            return self.read_ahead.batch.may_bring(self.read_ahead.position)
+        return self.read_ahead is not None
 
     def release(self) -> None:
-        early, self.early = self.early, None
-        if early is not None:
-            early.release()
+        request, self.read_ahead = self.read_ahead, None
+        if request is not None:
+            request.release()
 
 
 class FileStream:
@@ -151,7 +115,7 @@ class FileStream:
         strict: bool,
     ) -> None:
         self._coming: deque[_File] = deque()
-        self._current: _Request | Member | Hold | None = None
+        self._current: StreamRequest | BatchedFile | Hold | None = None
         if isinstance(paths, str | bytes):
             raise TypeError(f"expected an iterable of paths, not a single path: {paths!r}")
         if not 0 <= ahead <= AHEAD_MAX:
@@ -214,7 +178,7 @@ class FileStream:
     def interrupt(self) -> None:
         """Make a ``next`` that waits in another thread end the iteration."""
         self._interrupted = True
-        if isinstance(current := self._current, _Request):
+        if isinstance(current := self._current, StreamRequest):
             current.connection.hang_up()
 
     def _advance(self, name: bytes, file: _File, end_s: float | None) -> Answer | None:
@@ -248,32 +212,33 @@ class FileStream:
                 batch.receive(0.0)
 
         if not self._has_batches or current.is_unbatched:
-            self._request_places(name, near, has_batches=False)
+            self._request_due(name, near, has_batches=False)
             return
 
         if all(files[index].is_requested for index in self._due(files)):
             return
-        if not ends_within(PATIENCE_S, lambda: self._request_places(name, files, has_batches=True)):
+        if not ends_within(PATIENCE_S, lambda: self._request_due(name, files, has_batches=True)):
             for file in files:  # one of them may hang, far beyond ``ahead``
                 file.is_unbatched = True
-            self._request_places(name, near, has_batches=False)
+            self._request_due(name, near, has_batches=False)
 
     def _due(self, files: list[_File]) -> Iterator[int]:
         """The indexes of the files that need a request, given the batches that exist by then.
 
-        These are the first file of each place, and all files within ``ahead``.
+        These are the first ``ahead + 1`` files if each batch counts only as its first file, and
+        also the first ``ahead + 1`` files of all.
         """
         start = 0
         for _ in range(self._ahead + 1):
             if start >= min(len(files), BATCHED_AHEAD_MAX):
                 return
             yield start
-            end = start + _length_of_place(files[start:])
+            end = start + _count_as_one(files[start:])
             yield from range(start + 1, min(end, self._ahead + 1))
             start = end
 
-    def _request_places(self, name: bytes, files: list[_File], *, has_batches: bool) -> None:
-        """Make the requests that the places lack. ``name``: that of the first file."""
+    def _request_due(self, name: bytes, files: list[_File], *, has_batches: bool) -> None:
+        """Make the requests that are due. ``name``: that of the first file."""
         if has_batches:
             _measure(files[: self._ahead + 1])
 
@@ -289,12 +254,15 @@ class FileStream:
                 self._request_singly(alone)
                 alone = []
                 self._request_together(batch)
-            if file.early is None and start == 0:
+            if file.read_ahead is None and start == 0:
                 with suppress(*_FAILURES):
-                    early = self._request_early(name)
+                    with closing(open_source(name)) as source:
+                        request = StreamRequest(
+                            self._client.connections, source, None, progress=False
+                        )
                     check_cancelled()
-                    file.early = early
-            elif file.early is None:
+                    file.read_ahead = request
+            elif file.read_ahead is None:
                 alone.append(file)
         self._request_singly(alone)
 
@@ -306,9 +274,9 @@ class FileStream:
                 if isinstance(source, SourceUnreadable):
                     continue
                 with suppress(*_FAILURES):
-                    early = _Request(self._client, source, None, progress=False)
+                    request = StreamRequest(self._client.connections, source, None, progress=False)
                     check_cancelled()  # an unused request closes itself
-                    file.early = early
+                    file.read_ahead = request
 
     def _request_together(self, files: list[_File]) -> None:
         """Request files as a batch, up to the first that turns out not to fit."""
@@ -321,34 +289,25 @@ class FileStream:
             if sources := [each for each in opened[:length] if isinstance(each, Source)]:
                 batch = StreamBatch(self._client.connections, sources)
                 check_cancelled()
-                for place, file in enumerate(files[:length]):
-                    file.early, file.batch = Member(batch, place), batch
+                for position, file in enumerate(files[:length]):
+                    file.read_ahead, file.batch = BatchedFile(batch, position), batch
 
     def _take_from_batch(self, name: bytes, file: _File) -> Answer | None:
         """Make the copy that a file's batch has brought the current file. None if it has none."""
-        if not isinstance(member := file.early, Member):
+        if not isinstance(batched := file.read_ahead, BatchedFile):
             return None
 
         try:
             source = open_source(name)
         except SourceUnreadable:
             return None
-        try:
-            answer = member.batch.answer(member.place, name, source)
-        finally:
-            source.close()
+        with closing(source):
+            answer = batched.batch.answer(batched.position, name, source)
 
         check_cancelled()
         if answer is not None:
-            self._current, file.early = member, None
+            self._current, file.read_ahead = batched, None
         return answer
-
-    def _request_early(self, name: bytes) -> _Request:
-        source = open_source(name)
-        try:
-            return _Request(self._client, source, None, progress=False)
-        finally:
-            source.close()
 
     def _retry_with_more_space(self, name: bytes, end_s: float | None) -> Answer | None:
         """Release the coming files, and wait for the transfers and syncs that keep their space."""
@@ -367,15 +326,11 @@ class FileStream:
     def _get(self, name: bytes, end_s: float | None) -> Answer | None:
         """Wait for the copy and make it the current file. None if it is not cached and held."""
         self._refused = False
-        with suppress(*_FAILURES):
-            source = open_source(name)
-            try:
-                reply = self._ask(source, end_s)
-                self._refused = reply.get("answer") == "original"
-                if (answer := held_copy(name, source, reply)) is not None:
-                    return answer
-            finally:
-                source.close()
+        with suppress(*_FAILURES), closing(open_source(name)) as source:
+            reply = self._ask(source, end_s)
+            self._refused = reply.get("answer") == "original"
+            if (answer := held_copy(name, source, reply)) is not None:
+                return answer
         check_cancelled()
         self._release_current()
         return None
@@ -383,7 +338,9 @@ class FileStream:
     def _ask(self, source: Source, end_s: float | None) -> dict[str, Any]:
         """Send the request for the current file, and return its final reply."""
         wait_s = time_left_s(end_s)
-        self._current = request = _Request(self._client, source, wait_s, progress=True)
+        self._current = request = StreamRequest(
+            self._client.connections, source, wait_s, progress=True
+        )
         try:
             return self._await_reply(request.connection, wait_s)
         except DaemonUnavailable:
@@ -418,14 +375,14 @@ def _batch_at(files: list[_File], start: int) -> list[_File]:
 
     candidates = files[start : start + BATCH_FILES_MAX]
     _measure(candidates)
-    length = batch_length([None if file.early else file.size_bytes for file in candidates])
+    length = batch_length([None if file.read_ahead else file.size_bytes for file in candidates])
     return candidates[:length] if length > 1 else []
 
 
-def _length_of_place(files: Sequence[_File]) -> int:
-    """How many of the first files share a place."""
-    _, first_place = next(groupby(files, lambda file: file.place))
-    return len(list(first_place))
+def _count_as_one(files: Sequence[_File]) -> int:
+    """How many of the first files count as one towards ``ahead``: those of a batch."""
+    _, first = next(groupby(files, lambda file: file.batch or file))
+    return len(list(first))
 
 
 def _measure(files: Sequence[_File]) -> None:

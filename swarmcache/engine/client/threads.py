@@ -3,7 +3,7 @@
 Only a fatal signal ends a wait for NFS, and a Python handler makes a signal non-fatal. So the
 caller's thread never touches a source or a destination. It waits for the call's thread, runs the
 progress callbacks and takes the results. When the caller leaves early, the call is cancelled: its
-thread raises ``Cancelled`` at the next ``check_cancelled``, and cleans up. A thread that is *stuck*
+thread raises ``Cancelled`` at the next ``check_cancelled``, and cleans up. A thread that hangs
 in a system call does so when the file server answers. It does not keep the process from exiting.
 
 Imported on every cache hit: see ``local_socket.py``.
@@ -40,7 +40,7 @@ SLOW_S = 2.0  # see ``CallState``; at most ``GRACE_S``, so that it precedes ever
 POLL_S = 0.1  # how soon a waiting thread notices a cancellation
 LISTEN_S = 1.0  # see ``AwakeClock``
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
-STUCK_MAX = 8
+HUNG_MAX = 8
 EXITING_MAX = 128  # more than the threads of one ``get_many``
 _NEVER = float("inf")
 
@@ -87,7 +87,7 @@ class CallState:
 
     ``paths``: those that it works on. ``supervises``: its thread is a caller like the main thread,
     so the calls that it makes get threads too. Otherwise they run as part of this call.
-    ``in_branch``: it is one of several that share the descriptors of one request.
+    ``shares_fds``: it is one of several parts of a request, which share the file descriptors.
     ``on_slow``: run once, in a thread, when the call has shown no sign of life for ``SLOW_S``.
     """
 
@@ -107,7 +107,7 @@ class CallState:
         self._mount_points: frozenset[bytes] | None = None
         self._parent = _running.get(_thread.get_ident())
         self.names: Names = Names() if self._parent is None else self._parent.names
-        self.in_branch: bool = self._parent is not None and self._parent.in_branch
+        self.shares_fds: bool = self._parent is not None and self._parent.shares_fds
         self._cancelled = self._ended = False
         self._error: BaseException | None = None
         self._events: list[tuple[Report | None, Any]] = []  # a report, or else a result
@@ -115,11 +115,11 @@ class CallState:
         self._reported = Wakeup()
 
     @classmethod
-    def for_branches(cls, *, supervises: bool) -> CallState:
+    def for_other_threads(cls, *, supervises: bool) -> CallState:
         """A part of the current call for other threads, which can be cancelled by itself."""
         part = cls(supervises=supervises)
         if supervises:
-            part.in_branch = True
+            part.shares_fds = True
         elif whole := part._parent:  # its timeout names the party that these threads await
             part.awaiting_daemon, part.nested_paths = whole.awaiting_daemon, whole.nested_paths
         return part
@@ -156,9 +156,9 @@ class CallState:
         """Run ``produce`` in a new thread and yield its results; see ``stream``."""
         end_s = _NEVER if timeout_s is None else time.monotonic() + timeout_s
         self._await_admission(end_s)
-        relay = on_progress and (lambda progress: self._relay(on_progress, progress))
+        report = on_progress and (lambda progress: self._report_in_caller(on_progress, progress))
         try:
-            if not start_thread(self._work, lambda: produce(relay)):
+            if not start_thread(self._work, lambda: produce(report)):
                 self._work(lambda: produce(on_progress))
             yield from self._receive(end_s + GRACE_S)
             # Counted from now, because this process may have been suspended.
@@ -179,9 +179,9 @@ class CallState:
                 self._error = None  # its traceback leads to this object
 
     def _await_admission(self, end_s: float) -> None:
-        """Wait while too many threads are stuck on the same mounts. Raises TimedOut."""
-        while len(_cancelled) >= STUCK_MAX:
-            if sum(each._mounts() == self._mounts() for each in list(_cancelled)) < STUCK_MAX:
+        """Wait while too many threads hang on the same mounts. Raises TimedOut."""
+        while len(_cancelled) >= HUNG_MAX:
+            if sum(each._mounts() == self._mounts() for each in list(_cancelled)) < HUNG_MAX:
                 return
             if time.monotonic() >= end_s:
                 raise TimedOut(f"{self._file_server()} did not answer in time")
@@ -223,7 +223,7 @@ class CallState:
             self._posted.wait(end_s)
 
     def _abandon(self, cleanup_s: float) -> None:
-        """Cancel the call and wait ``cleanup_s`` for it. It counts as stuck until it ends."""
+        """Cancel the call and wait ``cleanup_s`` for it. It counts as hung until it ends."""
         self.cancel()
         _cancelled.add(self)
         end_s = time.monotonic() + cleanup_s
@@ -256,7 +256,7 @@ class CallState:
             if hasattr(results, "close"):  # a generator must clean up in this thread
                 results.close()
 
-    def _relay(self, report: Report, progress: object) -> None:
+    def _report_in_caller(self, report: Report, progress: object) -> None:
         """Have the caller run a progress callback, and wait. Its exception cancels the call."""
         check_cancelled()
         self._events.append((report, progress))
@@ -311,7 +311,7 @@ def stream(
     """
     if _is_nested():
         nested_paths, token = _running[_thread.get_ident()].nested_paths, object()
-        nested_paths[token] = paths  # such as the members of a bundle, which may be elsewhere
+        nested_paths[token] = paths  # such as those that a bundle lists, which may be elsewhere
         try:
             yield from produce(on_progress)
         finally:
@@ -422,9 +422,9 @@ def current_names() -> Names:
     return Names() if own is None else own.names
 
 
-def is_in_branch() -> bool:
+def call_shares_fds() -> bool:
     own = _running.get(_thread.get_ident())
-    return own is not None and own.in_branch
+    return own is not None and own.shares_fds
 
 
 def check_cancelled() -> None:

@@ -14,10 +14,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from swarmcache.engine.client.answers import Answer, NoCopy, Progress
-from swarmcache.engine.client.branches import Branches
 from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.client.files.source import LOCAL_PATH_WINS, is_bucket_url
 from swarmcache.engine.client.names import has_bucket_scheme
+from swarmcache.engine.client.parallel_parts import ParallelParts
 from swarmcache.engine.client.request import SiblingCheck, until_timeout
 from swarmcache.engine.client.threads import TimedOut, call, check_cancelled, side_by_side
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
@@ -52,7 +52,7 @@ def get_with_urls(request: Request, stage: Stage) -> Iterator[Answer]:
         return
 
     parts = [(others, stage), (sorted(urls), _get_in_time)] if urls else [(others, stage)]
-    answers = Branches(request, parts, supervises=True).run(len(parts))
+    answers = ParallelParts(request, parts, supervises=True).run(len(parts))
     for index, answer in enumerate(answers):
         if index not in urls and has_bucket_scheme(request.paths[index]):
             answer.reason = "; ".join(filter(None, [LOCAL_PATH_WINS, answer.reason]))
@@ -148,7 +148,7 @@ def _get_objects(request: Request) -> Generator[Answer, None, None]:
 def _get_prefixes(request: Request) -> Generator[Answer, None, None]:
     if len(request.paths) > 1:
         parts = [([index], _get_prefixes) for index in range(len(request.paths))]
-        yield from Branches(request, parts, supervises=False).run(PREFIXES_IN_FLIGHT)
+        yield from ParallelParts(request, parts, supervises=False).run(PREFIXES_IN_FLIGHT)
         return
     with IMPORTING:
         from swarmcache.directories.client.get import get_tree

@@ -203,14 +203,14 @@ def _get_side_by_side(
 ) -> dict[bytes, Answer]:
     """``_get_part`` for several paths at once, each with its unneeded subdirectories."""
     with IMPORTING:
-        from swarmcache.engine.client.branches import Branches
+        from swarmcache.engine.client.parallel_parts import ParallelParts
 
-    def get_one(branch: Request) -> Iterator[Answer]:
-        yield _get_part(branch, parts[branch.paths[0]], max_stale_s)
+    def get_one(part: Request) -> Iterator[Answer]:
+        yield _get_part(part, parts[part.paths[0]], max_stale_s)
 
     stages = [([index], get_one) for index in range(len(parts))]
-    branches = Branches(request.replace(paths=list(parts)), stages, supervises=False)
-    return dict(zip(parts, branches.run(len(parts)), strict=True))
+    threads = ParallelParts(request.replace(paths=list(parts)), stages, supervises=False)
+    return dict(zip(parts, threads.run(len(parts)), strict=True))
 
 
 def _has_same_packages(copy: bytes, source: bytes) -> bool:

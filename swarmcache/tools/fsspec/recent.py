@@ -1,7 +1,7 @@
 """The latest answers of the daemon, for programs that open one file once for each range.
 
-Each read still opens the source and compares it, and the copy too
-(``engine/client/files/marks.py``). Only the request is saved, which costs several times as much.
+Each read still opens the source and compares it, and the copy too (``files/signatures.py`` of the
+client). Only the request is saved, which costs several times as much.
 """
 
 from __future__ import annotations
@@ -14,7 +14,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.files.marks import Marks, marks_of_file, marks_of_source
+from swarmcache.engine.client.files.signatures import (
+    Signature,
+    signature_of_file,
+    signature_of_source,
+)
 from swarmcache.engine.client.files.source import open_source
 from swarmcache.errors import SourceUnreadable
 
@@ -23,11 +27,11 @@ PATHS_MAX = 1024
 
 
 class _Known(NamedTuple):
-    """A copy, with its marks and those that its source had before the request."""
+    """A copy, with its stat signature and the one that its source had before the request."""
 
     path: str
-    marks: Marks
-    source_marks: Marks
+    signature: Signature
+    source_signature: Signature
 
 
 class RecentCopies:
@@ -42,13 +46,13 @@ class RecentCopies:
     def get(self, path: str, ask: Callable[[], Answer]) -> Answer:
         """Ask the daemon. Only a path that is read repeatedly is worth the further open."""
         asked_s = time.monotonic()
-        source_marks = _marks_at(path) if self._by_path.pop(path, None) else None
+        source_signature = _signature_at(path) if self._by_path.pop(path, None) else None
         answer = ask()
 
         known = None
-        if source_marks and answer.cached:
+        if source_signature and answer.cached:
             with suppress(OSError):
-                known = _Known(answer.path, marks_of_file(os.stat(answer)), source_marks)
+                known = _Known(answer.path, signature_of_file(os.stat(answer)), source_signature)
         self._by_path[path] = (asked_s, known)
         if len(self._by_path) > 2 * PATHS_MAX:
             self._by_path = dict(list(self._by_path.items())[-PATHS_MAX:])
@@ -59,7 +63,7 @@ class RecentCopies:
         asked_s, known = self._by_path.get(path, (0.0, None))
         if known is None or time.monotonic() >= asked_s + KEPT_S:
             return None
-        if _marks_at(path) != known.source_marks:
+        if _signature_at(path) != known.source_signature:
             return None
 
         try:
@@ -67,17 +71,17 @@ class RecentCopies:
         except OSError:
             return None
         status = os.fstat(file.fileno())
-        if marks_of_file(status) == known.marks:
+        if signature_of_file(status) == known.signature:
             return file, status.st_size
         file.close()
         return None
 
 
-def _marks_at(path: str) -> Marks | None:
-    """The present marks of a source; None if it is no readable file."""
+def _signature_at(path: str) -> Signature | None:
+    """The present signature of a source; None if it is no readable file."""
     try:
         source = open_source(os.fsencode(path))
     except SourceUnreadable:
         return None
     source.close()
-    return marks_of_source(source)
+    return signature_of_source(source)

@@ -162,10 +162,10 @@ class ReplicaBatches:
         versions = [each for each in versions if not cache.trees.has_other_version(each, user)]
         new = {version.version_id for version in versions}
 
-        chunk_size_bytes = CHUNK_SIZE_MIN_BYTES
-        hashed = [_hashed(file, chunk_size_bytes) for file in files]
+        hashed = list(map(_hashed, files))
         with ExitStack() as stack:
-            batches = cache.begin_batch(versions, chunk_size_bytes, user.name) if versions else []
+            chunk_bytes = CHUNK_SIZE_MIN_BYTES
+            batches = cache.begin_batch(versions, chunk_bytes, user.name) if versions else []
             for batch in batches:
                 stack.enter_context(closing(batch))
             for batch in batches:
@@ -205,6 +205,6 @@ def _fitting(versions: Sequence[FileVersion | None]) -> list[tuple[int, FileVers
     return fitting
 
 
-def _hashed(file: _File, chunk_size_bytes: int) -> TinyFile:
-    digests = chunk_digests(chunk_size_bytes, memoryview(file.data))
+def _hashed(file: _File) -> TinyFile:
+    digests = chunk_digests(CHUNK_SIZE_MIN_BYTES, memoryview(file.data))
     return TinyFile(file.version.version_id, digests, file.data)

@@ -33,7 +33,7 @@ from swarmcache.engine.client.files.source import (
     keep_requested_name,
 )
 from swarmcache.engine.client.local_socket import Connections
-from swarmcache.engine.client.threads import current_names, is_in_branch, side_by_side
+from swarmcache.engine.client.threads import call_shares_fds, current_names, side_by_side
 from swarmcache.errors import (
     BadMessage,
     DaemonBusy,
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of tiny files
 ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes or the daemon is lost
 LOOK_UP_FILES = 192  # the most that the daemon accepts in one request
-# Batch size before the first reply, so that the first answers come early, and while most tiny
+# Batch size before the first reply, so that the first answers come soon, and while most tiny
 # files must be requested one by one.
 FEW_FILES = 32
 TINY_FILE_MAX_BYTES = 256 << 10  # one chunk
@@ -85,16 +85,16 @@ class Backlog:
     def __init__(self, paths: Iterable[bytes]) -> None:
         self.paths = list(enumerate(paths))[::-1]  # a stack
         self.batch_files = FEW_FILES
-        # A branch shares the descriptors with others, and a relay needs several.
+        # Parallel parts of a request share the descriptors, and a relay needs several.
         has_relays = bool(self.paths) and isinstance(self.paths[0][1], Relayed)
-        self._batch_files_max = FEW_FILES if is_in_branch() or has_relays else LOOK_UP_FILES
+        self._batch_files_max = FEW_FILES if call_shares_fds() or has_relays else LOOK_UP_FILES
         self._shuffled = False
 
-    def take_batch(self, trees: Mapping[bytes, bytes]) -> list[tuple[int, bytes]]:
-        """Remove and return the next paths, with their indexes. All belong to one tree or none."""
+    def take_batch(self, roots: Mapping[bytes, bytes]) -> list[tuple[int, bytes]]:
+        """Remove and return the next paths, with their indexes. All have one entry in ``roots``."""
         batch: list[tuple[int, bytes]] = []
-        tree = trees.get(self.paths[-1][1]) if self.paths else None
-        while self.paths and len(batch) < self.batch_files and trees.get(self.paths[-1][1]) == tree:
+        tree = roots.get(self.paths[-1][1]) if self.paths else None
+        while self.paths and len(batch) < self.batch_files and roots.get(self.paths[-1][1]) == tree:
             batch.append(self.paths.pop())
         return batch
 
@@ -108,13 +108,13 @@ class Backlog:
     def limit_batches(self, files: int) -> None:
         self.batch_files = self._batch_files_max = max(files, FEW_FILES)
 
-    def adapt(self, *, scarce: bool) -> None:
-        """Choose the size of the next batch, and shuffle the rest once files turn out scarce.
+    def adapt(self, *, mostly_missing: bool) -> None:
+        """Choose the size of the next batch, and shuffle the rest if lookups achieve little.
 
-        ``scarce``: most files of the latest batch are tiny, and still missing.
+        ``mostly_missing``: most files of the latest batch are tiny, and still missing.
         """
-        self.batch_files = FEW_FILES if scarce else self._batch_files_max
-        if scarce and not self._shuffled:
+        self.batch_files = FEW_FILES if mostly_missing else self._batch_files_max
+        if mostly_missing and not self._shuffled:
             self._shuffled = True
             self._shuffle()
 
@@ -141,7 +141,7 @@ class Exchanges:
         paths: Iterable[bytes],
         timeout_s: float | None = None,
         on_progress: Callable[[Progress], None] | None = None,
-        trees: Mapping[bytes, bytes] | None = None,
+        roots: Mapping[bytes, bytes] | None = None,
         *,
         streamed: bool = False,
         hold: CallHold | None = None,
@@ -149,7 +149,8 @@ class Exchanges:
     ) -> None:
         """Queue the paths, without opening any.
 
-        ``trees``: for each file that is requested as part of a directory, that directory.
+        ``roots``: for each file that is requested as part of a directory, that directory, whose
+        files must all be on one disk. Both are real paths.
         ``streamed``: no job gets the paths, so ``cache.min_age`` need not keep the copies.
         ``hold``: keeps the copies until the whole call returns.
         ``began_ns``: when the call began, if a batch may have fetched its files since.
@@ -157,13 +158,13 @@ class Exchanges:
         self._connections = connections
         self._streamed = streamed
         self._hold = hold
-        self._trees = trees or {}
+        self._roots = roots or {}
         names = current_names()
         self.links = names.links
         self._backlog = Backlog(paths)
         self._began_ns = (began_ns or time.time_ns()) - CLOCK_TICK_MAX_NS
         self._on_progress = on_progress
-        self._sources = OpenSources(names, real=self._trees)
+        self._sources = OpenSources(names, real=self._roots)
         self._missed: list[Exchange] = []  # open, not cached, not yet requested
         self._unchecked: list[tuple[Exchange, Answer]] = []  # see ``_recheck_sources``
         self._answers: dict[int, Answer] = {}
@@ -175,8 +176,8 @@ class Exchanges:
         self.in_flight = InFlight(connections, hold, timeout_s)
 
     def use_full_batches(self) -> None:
-        """Skip the small first batch, for a caller that needs no answer early."""
-        self._backlog.adapt(scarce=False)
+        """Skip the small first batch, for a caller that needs no answer before the last."""
+        self._backlog.adapt(mostly_missing=False)
 
     def close(self) -> None:
         """Cancel the requests in flight and close all sources, and report the fallbacks."""
@@ -270,7 +271,7 @@ class Exchanges:
 
     def _open_batch(self) -> tuple[list[Exchange], bool]:
         """Open the next batch. Also returns whether a source failed to open."""
-        batch = self._backlog.take_batch(self._trees)
+        batch = self._backlog.take_batch(self._roots)
         outcomes = self._sources.open_all([asked for _, asked in batch])
         opened = [
             Exchange(index, asked, source)
@@ -315,7 +316,7 @@ class Exchanges:
     def _look_up(self, look_up: LookUp) -> None:
         """Send a batch of open files to the daemon."""
         try:
-            self.in_flight.look_up(look_up, self._trees.get(look_up.files[0].asked))
+            self.in_flight.look_up(look_up, self._roots.get(look_up.files[0].asked))
         except NoDescriptor:  # the sources use them all: close all but one, and connect
             first, *others = look_up.files
             self._put_back(others)
@@ -357,22 +358,24 @@ class Exchanges:
         """Answer each file of a lookup, or queue it for a request of its own."""
         self._adapt_backlog(files, found)
 
-        fetched = [exchange for place, exchange in enumerate(files) if place in found.fetched]
+        fetched = [exchange for position, exchange in enumerate(files) if position in found.fetched]
         changed = _changed_among(fetched)  # the fetch may have taken long
 
-        for place, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
-            if place in found.timed_out:
+        for position, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
+            if position in found.timed_out:
                 self._fall_back(exchange, found.reason, found.reason_code)
             elif copy is None or check_copy(copy, exchange.source) != "":  # missing or unusable
                 self._missed.append(exchange)
-            elif place not in found.fetched:
+            elif position not in found.fetched:
                 size_bytes = exchange.source.size_bytes
                 answer = Answer(exchange.asked, copy, cached=True, hit=True, size_bytes=size_bytes)
-                self._settle(exchange, answer)
+                self._answer(exchange, answer)
             elif exchange.index not in changed:
-                whole_bytes = exchange.source.size_bytes if place in found.read else 0
-                read_bytes = found.read_bytes.get(place, whole_bytes)
-                self._settle_fetched(exchange, copy, read_bytes, has_joined=place in found.joined)
+                whole_bytes = exchange.source.size_bytes if position in found.read else 0
+                read_bytes = found.read_bytes.get(position, whole_bytes)
+                self._answer_fetched(
+                    exchange, copy, read_bytes, has_joined=position in found.joined
+                )
             else:
                 self._missed.append(exchange)
 
@@ -380,19 +383,19 @@ class Exchanges:
         """Tell the backlog whether at least half of these files are tiny and not cached."""
         missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
         tiny = [each for each in missing if each.source.size_bytes <= TINY_FILE_MAX_BYTES]
-        self._backlog.adapt(scarce=2 * len(tiny) >= len(files))
+        self._backlog.adapt(mostly_missing=2 * len(tiny) >= len(files))
 
-    def _settle_fetched(
+    def _answer_fetched(
         self, exchange: Exchange, copy: bytes, read_bytes: int, *, has_joined: bool
     ) -> None:
         """Answer a file that a lookup has fetched, ``read_bytes`` of it from the file server."""
         if self._on_progress is not None:
-            # A blank progress report, in which ``_settle`` fills in the bytes.
+            # A blank progress report, in which ``_answer`` fills in the bytes.
             counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
             message = dict.fromkeys(counts, 0)
             message["peers"] = 1 if read_bytes < exchange.source.size_bytes else 0
             exchange.progress = Progress(exchange.index, exchange.asked, message)
-        self._settle(exchange, exchange.fetched(copy, read_bytes, has_joined=has_joined))
+        self._answer(exchange, exchange.fetched(copy, read_bytes, has_joined=has_joined))
 
     # --- single requests --------------------------------------------------------------------------
 
@@ -403,7 +406,7 @@ class Exchanges:
             return
         try:
             self.in_flight.ask(
-                exchange, tree=self._trees.get(exchange.asked), streamed=self._streamed
+                exchange, tree=self._roots.get(exchange.asked), streamed=self._streamed
             )
         except NoDescriptor as error:
             self._ask_later(exchange, error)
@@ -494,7 +497,7 @@ class Exchanges:
         if answer.cached and (fault := check_copy(answer.copy_path, exchange.source)):
             self._fall_back(exchange, fault, ReasonCode.COPY_UNUSABLE)
         elif answer.hit or is_final_fallback:
-            self._settle(exchange, answer)
+            self._answer(exchange, answer)
         else:  # a hit was validated a moment ago, but a transfer may have taken hours
             self._unchecked.append((exchange, answer))
 
@@ -508,9 +511,9 @@ class Exchanges:
             if isinstance(outcome, Source):
                 self._finish_reopened(exchange, answer, outcome)
             elif not outcome.lacks_fd:
-                self._settle(exchange, outcome.answer)
+                self._answer(exchange, outcome.answer)
             elif answer.cached and is_same(exchange.asked, exchange.source):
-                self._settle(exchange, answer)
+                self._answer(exchange, answer)
             else:
                 self._fall_back(exchange, outcome.answer.reason, ReasonCode.OVERLOADED)
 
@@ -519,7 +522,7 @@ class Exchanges:
         changed = source.version != exchange.source.version
         exchange.source = source
         if answer.cached and not changed:
-            self._settle(exchange, answer)
+            self._answer(exchange, answer)
         elif exchange.attempts < ATTEMPTS_MAX:
             self._ask(exchange)
         elif answer.cached:
@@ -530,24 +533,24 @@ class Exchanges:
     def _fall_back(self, exchange: Exchange, reason: str, reason_code: str) -> None:
         """Decide on the original path. The daemon itself counts those that it decides on."""
         self._note_fallback(exchange.asked, reason_code)
-        self._settle(exchange, exchange.original(reason, reason_code))
+        self._answer(exchange, exchange.original(reason, reason_code))
 
     def _note_fallback(self, asked: bytes, reason_code: str) -> None:
-        if asked not in self._trees:  # a directory counts as a whole
+        if asked not in self._roots:  # a directory counts as a whole
             self._unreported.append(reason_code)
 
     def _report(self, progress: Progress) -> None:
         if self._on_progress is not None:
             self._on_progress(progress)
 
-    def _settle(self, exchange: Exchange, answer: Answer) -> None:
+    def _answer(self, exchange: Exchange, answer: Answer) -> None:
         """Record the final answer for a file, and queue its source to be closed."""
         if answer.cached and exchange.progress is not None:
             exchange.progress.complete(answer)
             self._report(exchange.progress)
 
         source = exchange.source
-        if answer.cached and exchange.asked not in self._trees:
+        if answer.cached and exchange.asked not in self._roots:
             answer = self._with_requested_name(answer, source)
         self._sources.answered.append(source)
 

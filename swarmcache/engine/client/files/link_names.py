@@ -5,9 +5,10 @@ under its real path. So the client creates an *alias* with the caller's rights: 
 the copy, at the link's own path below the user's cache directory.
 
 A link on another mount than its target may be private to one job (a container's bind mount, a
-per-job ``/tmp``), so two jobs can have different links at one path. Such aliases go below
+per-job ``/tmp``): job A's ``/tmp/in.bam`` leads to ``/nfs/a.bam``, and job B's to ``/nfs/b.bam``.
+B's request must not redirect A's alias. So such aliases go below
 ``ALIASES_DIRECTORY/<device>-<inode>/``, numbered after the link's directory. So do aliases whose
-usual place is taken.
+usual path is taken.
 
 Imported on every cache hit for a link: see ``local_socket.py``.
 """

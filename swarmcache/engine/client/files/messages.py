@@ -38,40 +38,28 @@ if TYPE_CHECKING:
 FOUND_MAX_BYTES = 2 << 20  # 192 paths of 4 kB at most, in base64
 
 
-class Exchange:
+class _Conversation:
+    """What ``InFlight`` notes about a request that it sends."""
+
+    connection: Connection | None = None
+    call: int | None = None  # the number of the ``CallHold`` that the request has carried
+    cancellable = False
+    silent_at_s = 0.0  # when the daemon counts as hung, unless it sends something before
+
+
+class Exchange(_Conversation):
     """The state of one file of a call.
 
     ``reused``: the request went over a pooled connection, and the daemon has not replied yet.
-
-    ``call``: the number of the ``CallHold`` that the request has carried, if any.
-
-    ``silent_at_s``: when the daemon counts as hung, unless it sends something before.
     """
-
-    __slots__ = (
-        "asked",
-        "attempts",
-        "call",
-        "cancellable",
-        "connection",
-        "index",
-        "progress",
-        "reused",
-        "silent_at_s",
-        "source",
-    )
 
     def __init__(self, index: int, asked: bytes, source: Source) -> None:
         self.index = index
         self.asked = asked
         self.source = source
         self.attempts = 0
-        self.call: int | None = None
-        self.cancellable = False
-        self.connection: Connection | None = None
         self.progress: Progress | None = None
         self.reused = False
-        self.silent_at_s = 0.0
 
     def original(self, reason: str, reason_code: str) -> Answer:
         """Return the fallback: the path of the source, under the requested name."""
@@ -135,7 +123,7 @@ class Exchange:
         return answer
 
 
-class LookUp:
+class LookUp(_Conversation):
     """A batch of files whose copies are looked up in one request.
 
     ``awaited``: the positions of the files that the daemon may still be fetching. ``advanced_s``:
@@ -143,26 +131,11 @@ class LookUp:
     daemon has said that it allows at the files' bucket.
     """
 
-    __slots__ = (
-        "advanced_s",
-        "awaited",
-        "call",
-        "cancellable",
-        "connection",
-        "files",
-        "further_requests",
-        "silent_at_s",
-    )
-
     def __init__(self, files: list[Exchange]) -> None:
         self.files = files
         self.awaited = set(range(len(files)))
         self.advanced_s = time.monotonic()
         self.further_requests = 0
-        self.connection: Connection | None = None
-        self.call: int | None = None
-        self.cancellable = False
-        self.silent_at_s = 0.0
 
     def read(self, reports: list[Progress] | None) -> Found | None:
         """Return the reply to a lookup, if it has arrived. Its progress is added to ``reports``.
@@ -203,18 +176,6 @@ class Found:
     ``replied_ns``: see ``wire/local.py``.
     """
 
-    __slots__ = (
-        "copies",
-        "fetched",
-        "joined",
-        "read",
-        "read_bytes",
-        "reason",
-        "reason_code",
-        "replied_ns",
-        "timed_out",
-    )
-
     def __init__(self, fields: dict[str, Any], count: int) -> None:
         """Check the reply for ``count`` files. Raises BadMessage, KeyError, TypeError."""
         self.copies = [None if path is None else path_of(path) for path in fields["paths"]]
@@ -223,8 +184,8 @@ class Found:
         self.fetched = set(fields.get("fetched", ()))
         self.joined = set(fields.get("joined", ()))
         self.read = set(fields.get("read", ()))
-        places = fields.get("read", ())
-        self.read_bytes = dict(zip(places, fields.get("read_bytes", ()), strict=False))
+        positions = fields.get("read", ())
+        self.read_bytes = dict(zip(positions, fields.get("read_bytes", ()), strict=False))
         self.timed_out = set(fields.get("timed_out", ()))
         self.replied_ns = int(fields.get("replied_ns", 0))
         self.reason = str(fields.get("reason", ""))

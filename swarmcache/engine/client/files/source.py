@@ -51,17 +51,6 @@ class MangledUrl(SourceUnreadable):
 class Source:
     """A source file that is open for reading, and its version."""
 
-    __slots__ = (
-        "changed_ns",
-        "fd",
-        "link",
-        "linked_ns",
-        "real_path",
-        "size_bytes",
-        "status",
-        "version",
-    )
-
     def __init__(self, fd: int, real_path: bytes, found: os.stat_result, link: bytes) -> None:
         self.changed_ns = found.st_ctime_ns
         self.fd = fd

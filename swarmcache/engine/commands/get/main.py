@@ -160,11 +160,11 @@ def _extracted(request: Request, limit_bytes: int | None) -> Iterator[Answer]:
     from swarmcache.inputs.archives.variants import SHARED, Writable
 
     writable = request.options.writable if request.options else []
-    holder = None  # keeps each extraction while the later archives are unpacked
+    holds = None  # keeps each extraction while the later archives are unpacked
     if len(request.paths) > 1:
-        from swarmcache.engine.client.holds import Holder
+        from swarmcache.engine.client.holds import Holds
 
-        holder = Holder(request.connections)
+        holds = Holds(request.connections)
 
     try:
         for number, asked in enumerate(request.paths, 1):
@@ -173,12 +173,12 @@ def _extracted(request: Request, limit_bytes: int | None) -> Iterator[Answer]:
                 answer = extract_archive(request.replace(paths=[asked]), limit_bytes, variant)
             except (NotCached, SourceUnreadable) as error:
                 answer = Answer(asked, asked, usable=False, reason=str(error))
-            if holder is not None and answer.cached and number < len(request.paths):
-                holder.take_unit(answer, request.left_s())
+            if holds is not None and answer.cached and number < len(request.paths):
+                holds.take_directory(answer, request.left_s())
             yield answer
     finally:
-        if holder is not None:
-            holder.close()
+        if holds is not None:
+            holds.close()
 
 
 def _print_answer(answer: Answer, end: bytes) -> None:

@@ -349,7 +349,7 @@ def test_a_get_imports_no_slow_module(
     modules = {line.rpartition("|")[2].strip() for line in imports.splitlines()}
     assert "not cached" not in imports
     assert "swarmcache.engine.client.route" in modules
-    assert not {"swarmcache.engine.client.lanes", "swarmcache.engine.client.branches"} & modules
+    assert not {f"swarmcache.engine.client.{it}" for it in ("by_mount", "parallel_parts")} & modules
     heavy = {"typer", "rich", "msgspec", "asyncio", "socket", "logging", "argparse"}
     assert heavy & modules == set()
 

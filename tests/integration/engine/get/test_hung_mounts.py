@@ -27,7 +27,7 @@ from swarmcache import aio
 from swarmcache.engine.client import names
 from swarmcache.engine.client import request as requests
 from swarmcache.engine.client import threads as calls
-from swarmcache.engine.client.lanes import Lane, get_by_mount
+from swarmcache.engine.client.by_mount import MountPart, get_by_mount
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import get_answers
 from swarmcache.engine.commands.get.main import prepare_get
@@ -141,7 +141,7 @@ FSSPEC_CALLS = {
 
 def test_a_timeout_ends_every_call_of_fsspec(node, mount, hung, monkeypatch):
     """None may take the path for missing."""
-    monkeypatch.setattr(calls, "STUCK_MAX", 100)
+    monkeypatch.setattr(calls, "HUNG_MAX", 100)
     files = SwarmcacheFileSystem(str(node.socket), timeout_s=0)
 
     with ThreadPoolExecutor(len(FSSPEC_CALLS)) as threads:
@@ -242,7 +242,7 @@ def test_a_signal_handler_ends_a_call_without_a_timeout(client, mount, hung, met
 
 
 def test_retries_leave_few_threads_and_do_not_affect_other_mounts(client, mount, hung, monkeypatch):
-    monkeypatch.setattr(calls, "STUCK_MAX", 2)
+    monkeypatch.setattr(calls, "HUNG_MAX", 2)
 
     reasons = {client.get(mount / "file", 0).reason for _ in range(50)}
 
@@ -255,7 +255,7 @@ def test_retries_leave_few_threads_and_do_not_affect_other_mounts(client, mount,
 def test_a_forked_child_does_not_count_the_stuck_threads_of_its_parent(
     client, mount, hung, monkeypatch
 ):
-    monkeypatch.setattr(calls, "STUCK_MAX", 1)
+    monkeypatch.setattr(calls, "HUNG_MAX", 1)
     assert client.get(mount / "file", 0).reason == BLAME
 
     if not (child := os.fork()):
@@ -419,7 +419,7 @@ def test_an_exception_in_a_callback_cancels_the_calls_on_all_mounts(client, moun
 
     request = Request(client.connections, [bytes(mount), bytes(home)], LONG_S, fail)
     with pytest.raises(KeyError) as raised:
-        list(get_by_mount(request, get, Lane()))
+        list(get_by_mount(request, get, MountPart()))
 
     assert raised.value.args == (1, threading.get_ident())
     assert [calls._running[thread].cancelled for thread in hung.stuck] == [True]

@@ -481,7 +481,7 @@ def test_a_lack_of_descriptors_keeps_no_outdated_copy_unnoticed(
 
 
 @pytest.mark.parametrize("way", ["listed", "asked", "asked, in a directory's copy"])
-def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(
+def test_a_fetched_file_renews_its_sidecars_among_any_number_of_copies(
     client, tmp_path, monkeypatch, way
 ):
     if way != "listed":
@@ -501,7 +501,7 @@ def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(
     assert (others[8].name, copies[10].read_text()) == ("s10.bai", "the new one")
 
 
-def test_a_fetched_file_renews_even_its_unclaimed_namesakes(client, tmp_path):
+def test_a_fetched_file_renews_even_its_unclaimed_sidecars(client, tmp_path):
     indexes = [write(tmp_path / name, "old") for name in ("s1.bai", "s1.bam.bai")]
     copies = list(map(Path, client.iter_files(indexes)))  # which claims nothing
     for path in indexes:
@@ -513,11 +513,11 @@ def test_a_fetched_file_renews_even_its_unclaimed_namesakes(client, tmp_path):
 
 
 @pytest.mark.parametrize("is_alias", [False, True])
-def test_only_the_namesakes_of_an_alias_need_a_listing(client, tmp_path, monkeypatch, is_alias):
+def test_only_the_sidecars_of_an_alias_need_a_listing(client, tmp_path, monkeypatch, is_alias):
     monkeypatch.setattr(siblings, "BYTES_PER_QUESTION", 0)
-    listed, starting_with = [], siblings.Namesakes._starting_with
+    listed, starting_with = [], siblings.Sidecars._starting_with
     monkeypatch.setattr(
-        siblings.Namesakes, "_starting_with", lambda *it: listed.append(it) or starting_with(*it)
+        siblings.Sidecars, "_starting_with", lambda *it: listed.append(it) or starting_with(*it)
     )
     path = write(tmp_path / "s1.bam", "reads")
 
@@ -526,7 +526,7 @@ def test_only_the_namesakes_of_an_alias_need_a_listing(client, tmp_path, monkeyp
     assert len(listed) == is_alias
 
 
-def test_a_small_file_does_not_wait_for_a_large_namesake_but_for_its_own_index(client, tmp_path):
+def test_a_small_file_does_not_wait_for_a_large_sidecar_but_for_its_own_index(client, tmp_path):
     others = [write(tmp_path / name, "old") for name in ("s1.bam", "s1.json.idx")]
     reads, index = map(Path, client.iter_files(others))  # which claims nothing
     size_bytes = (16 << 20) + 1
@@ -576,7 +576,7 @@ def test_a_sibling_that_cannot_be_renewed_stays_and_the_caller_gets_originals(
 
 
 @pytest.mark.parametrize("names", [("x.bam", "x.bam.bai"), ("x.bai", "x.bam")], ids=" after ".join)
-def test_a_namesake_that_cannot_be_renewed_is_removed_even_under_a_job(client, tmp_path, names):
+def test_a_sidecar_that_cannot_be_renewed_is_removed_even_under_a_job(client, tmp_path, names):
     other, asked = (write(tmp_path / name, "old") for name in names)
     copy, _ = client.get_many([other, asked])
     for path in (other, asked):

@@ -12,7 +12,7 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.engine.client import gathering, small_batches, stream_batches, streaming
+from swarmcache.engine.client import small_batches, stream_requests, streaming
 from swarmcache.engine.client.files.exchanges import CLOCK_TICK_MAX_NS
 from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.client.local_socket import Connection
@@ -50,7 +50,7 @@ async def tasks_client(node):
 @pytest.fixture
 def patient(monkeypatch):
     """No batch counts as slow, whatever the load."""
-    for module in (gathering, small_batches, stream_batches, streaming):
+    for module in (small_batches, stream_requests, streaming):
         monkeypatch.setattr(module, "PATIENCE_S", PATIENCE_S)
 
 
@@ -101,7 +101,7 @@ async def test_simultaneous_calls_share_lookups(tasks_client, tmp_path, requests
     assert contents(copies) == contents(files)
     assert requests == {"look_up": 3}
     await asyncio.sleep(0.01)
-    assert not tasks_client._gatherers
+    assert not tasks_client._queues
 
 
 async def test_small_files_do_not_share_a_lookup_with_larger_ones(tasks_client, tmp_path, requests):
@@ -238,7 +238,7 @@ async def test_files_that_leave_their_batch_are_read_once(
     client, tasks_client, paused, requests, monkeypatch, interface
 ):
     server, files, answering = paused
-    for module in (gathering, stream_batches):
+    for module in (small_batches, stream_requests):
         monkeypatch.setattr(module, "PATIENCE_S", 0.2)  # less than between two progress reports
 
     if interface == "aio":
@@ -258,10 +258,10 @@ async def test_a_hit_does_not_queue_behind_batches_that_wait(tasks_client, tmp_p
     *cold, cached = make_files(tmp_path, 3)
     await tasks_client.get(cached)
     answering = threading.Event()
-    monkeypatch.setattr(gathering, "OPEN_FILES_MAX", len(cold))
+    monkeypatch.setattr(small_batches, "OPEN_FILES_MAX", len(cold))
     # As in the wait for a slot, the daemon reports progress and sends no reply.
-    monkeypatch.setattr(small_batches.SmallBatch, "advanced_s", property(lambda _: monotonic()))
-    monkeypatch.setattr(small_batches.SmallBatch, "receive", lambda *_: answering.wait())
+    monkeypatch.setattr(small_batches._LookUps, "advanced_s", property(lambda _: monotonic()))
+    monkeypatch.setattr(small_batches._LookUps, "receive", lambda *_: answering.wait())
 
     waiting = asyncio.gather(*map(tasks_client.get, cold))
     await asyncio.sleep(0.01)
@@ -288,14 +288,14 @@ def test_an_iterator_does_not_wait_for_the_read_of_a_later_file(client, hung_rea
         assert contents(copies) == contents(files[-1:])
 
 
-@pytest.mark.parametrize("place", [10, stream_batches.BATCH_FILES_MAX])
-def test_an_iterator_does_not_wait_for_a_file_beyond_ahead(client, tmp_path, monkeypatch, place):
-    files = make_files(tmp_path, place + 4)
-    hung = HungPaths(files[place], monkeypatch.setattr)
+@pytest.mark.parametrize("position", [10, stream_requests.BATCH_FILES_MAX])
+def test_an_iterator_does_not_wait_for_a_file_beyond_ahead(client, tmp_path, monkeypatch, position):
+    files = make_files(tmp_path, position + 4)
+    hung = HungPaths(files[position], monkeypatch.setattr)
 
     with client.iter_files(files, ahead=2, timeout_s=PATIENCE_S, strict=True) as copies:
         try:
-            first = contents(next(copies) for _ in range(place - 2))
+            first = contents(next(copies) for _ in range(position - 2))
             assert len(hung.stuck) == 1
         finally:
             hung.answering.set()
@@ -304,7 +304,7 @@ def test_an_iterator_does_not_wait_for_a_file_beyond_ahead(client, tmp_path, mon
 
 
 def test_an_iterator_requests_small_files_in_batches(client, tmp_path, requests):
-    files = make_files(tmp_path, 3 * stream_batches.BATCH_FILES_MAX)
+    files = make_files(tmp_path, 3 * stream_requests.BATCH_FILES_MAX)
 
     assert contents(client.iter_files(files, strict=True)) == contents(files)
     assert requests == {"look_up": 3}
@@ -343,8 +343,8 @@ def test_an_iterator_keeps_the_order_of_any_mixture(client, tmp_path):
     assert [copy for copy in copies if copy in files] == [tmp_path / "missing"]
 
 
-def test_an_iterator_looks_no_further_ahead_than_its_places(client, tmp_path, requests):
-    files = make_files(tmp_path, 20, stream_batches.FILE_MAX_BYTES)
+def test_an_iterator_looks_no_further_ahead_than_its_batches(client, tmp_path, requests):
+    files = make_files(tmp_path, 20, stream_requests.FILE_MAX_BYTES)
 
     with client.iter_files(files, ahead=1) as copies:
         next(copies)
@@ -417,7 +417,7 @@ def test_a_copy_is_untouched_only_as_the_file_that_the_daemon_has_found(tmp_path
         copy.unlink()
 
     with closing(open_source(bytes(original))) as source:
-        assert stream_batches._is_untouched(bytes(copy), source, replied_ns) == (change is None)
+        assert stream_requests._is_untouched(bytes(copy), source, replied_ns) == (change is None)
 
 
 @pytest.fixture
@@ -427,9 +427,9 @@ def batch_of(client, patient):
 
         def request(files):
             sources = [stack.enter_context(closing(open_source(bytes(file)))) for file in files]
-            batch = stream_batches.StreamBatch(client.connections, sources)
-            for place in range(len(files)):
-                stack.callback(batch.release, place)
+            batch = stream_requests.StreamBatch(client.connections, sources)
+            for position in range(len(files)):
+                stack.callback(batch.release, position)
             return batch, lambda: [
                 batch.answer(n, each.real_path, each) for n, each in enumerate(sources)
             ]
@@ -463,21 +463,21 @@ def test_a_batch_gives_no_copy_that_this_process_does_not_hold(
         if why == "forked":
             patch.setattr(batch, "_pid", os.getppid())
         else:
-            batch._connection.hang_up()  # it then reads as if the daemon had ended
+            batch.connection.hang_up()  # it then reads as if the daemon had ended
 
         assert answers() == [None, None]
 
 
-@pytest.mark.parametrize("place", range(3))
+@pytest.mark.parametrize("position", range(3))
 @pytest.mark.parametrize("why", ["not brought", "unreadable"])
 def test_a_batch_answers_for_all_but_an_unusable_copy(
-    client, tmp_path, batch_of, monkeypatch, why, place
+    client, tmp_path, batch_of, monkeypatch, why, position
 ):
     files = make_files(tmp_path, 3)
     expected = client.get_many(files, strict=True)
-    copy, expected[place] = os.fsencode(expected[place]), None
+    copy, expected[position] = os.fsencode(expected[position]), None
     if why == "not brought":
-        rewrite(files[place])
+        rewrite(files[position])
     batch, answers = batch_of(files)
     batch.wait(lambda: False)
 

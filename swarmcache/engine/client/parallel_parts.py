@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from swarmcache.engine.client.request import Request, Stage
 
 
-class Branches:
+class ParallelParts:
     """The threads that work on the parts of one request, and the answers that they produce.
 
     ``parts``: for each part, the indexes of its paths and the stage that answers them.
@@ -28,7 +28,7 @@ class Branches:
     ) -> None:
         self._request = request
         self._parts = parts
-        self._call = CallState.for_branches(supervises=supervises)
+        self._call = CallState.for_other_threads(supervises=supervises)
         self._ready: dict[int, Answer] = {}
         self._events: list[Progress | BaseException] = []
         self._posted = Wakeup()

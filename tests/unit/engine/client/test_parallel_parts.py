@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.engine.client import threads
-from swarmcache.engine.client.branches import Branches
+from swarmcache.engine.client.parallel_parts import ParallelParts
 from swarmcache.engine.client.request import Request
 from tests.support.local_daemons import PATIENCE_S
 from tests.support.no_threads import refuse_call_threads
@@ -16,7 +16,9 @@ PATHS = [b"/a", b"/b", b"/c", b"/d"]
 
 def run(stage, on_progress=None):
     parts = [([index], stage) for index in range(len(PATHS))]
-    return list(Branches(Request(None, PATHS, None, on_progress), parts, supervises=False).run(2))
+    return list(
+        ParallelParts(Request(None, PATHS, None, on_progress), parts, supervises=False).run(2)
+    )
 
 
 @pytest.mark.parametrize("count", [2, 1], ids=["threads", "process limit"])
