@@ -12,8 +12,7 @@ from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable, Swarmcach
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
+    from typing import Any, Self
 
     OnProgress = Callable[["Progress"], None] | None
 
@@ -61,9 +60,7 @@ class Answer(str):
     reason: str
     reason_code: str
     size_bytes: int
-    source_bytes: (
-        int  # for ``run``: the size of all that it is made from, unless it is a plain copy
-    )
+    source_bytes: int  # for ``run``: the size of what it is made from, unless it is a plain copy
     from_peers_bytes: int
     from_file_server_bytes: int
 
@@ -222,6 +219,12 @@ class Progress:
         self.waiting_for_slot = message.get("waiting_for_slot") is True
         self.disk_work_done = int(message.get("disk_work_done", 0))
         self.joined = message.get("joined") is True
+
+    @classmethod
+    def blank(cls, index: int, asked: bytes, **fields: object) -> Self:
+        """A report that the client makes itself. The counts that ``fields`` lacks are zero."""
+        counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
+        return cls(index, asked, dict.fromkeys((*counts, "peers"), 0) | fields)
 
     def complete(self, answer: Answer) -> None:
         """Take the final byte counts from the answer."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from swarmcache.engine.client.files.source import Source, open_source
-from swarmcache.engine.client.threads import enter_directories_of, side_by_side
+from swarmcache.engine.client.threads import check_cancelled, enter_directories_of, side_by_side
 from swarmcache.errors import SourceUnreadable
 from swarmcache.system.side_by_side import CALLS_MAX
 from swarmcache.values.batches import batches
@@ -23,6 +25,15 @@ def looking_ahead(function: Callable[[Item], Result], items: Iterable[Item]) -> 
     """``side_by_side`` as an iterator, which is at most one batch ahead of its consumer."""
     for batch in batches(items, LOOK_AHEAD_MAX):
         yield from side_by_side(function, batch)
+
+
+def file_size_bytes(path: bytes) -> int | None:
+    """The size of a regular file; None for any other path. Raises Cancelled."""
+    check_cancelled()
+    with suppress(OSError, ValueError):
+        status = os.stat(path)
+        return status.st_size if stat.S_ISREG(status.st_mode) else None
+    return None
 
 
 @contextmanager

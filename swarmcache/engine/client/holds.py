@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import chain, count
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
@@ -172,21 +172,16 @@ class Holds:
         ``timeout_s`` limits the wait for a hung daemon.
         """
         try:
-            source = open_source(name)
-        except SourceUnreadable:
-            return None
-        try:
-            number = next(self._numbers)
-            line = get_line(source.real_path, 0.0, hold=number, progress=False)
-            taken = self._ask(line, (source.fd,), silence_limit_s(timeout_s))
-            if taken is None:
-                return None
-            connection, message = taken
-            answer = held_copy(name, source, message)
-        except (DaemonUnavailable, BadMessage):
+            with closing(open_source(name)) as source:
+                number = next(self._numbers)
+                line = get_line(source.real_path, 0.0, hold=number, progress=False)
+                taken = self._ask(line, (source.fd,), silence_limit_s(timeout_s))
+                if taken is None:
+                    return None
+                connection, message = taken
+                answer = held_copy(name, source, message)
+        except (SourceUnreadable, DaemonUnavailable, BadMessage):
             return None  # the caller's ``get`` reports the cause
-        finally:
-            source.close()
         if answer is None:
             connection.release(number)
             return None

@@ -201,7 +201,7 @@ class HeldSlot:
                     raise DaemonUnavailable(f"the daemon went away: {error}") from error
 
     def _take(self, message: dict[str, Any]) -> None:
-        """Apply a message of the daemon: a new deadline, a place in the queue or a keepalive."""
+        """Apply a message of the daemon: a new deadline, a position in the queue or a keepalive."""
         until_s = message["until_s"]
         self._received_at_s = now_s()
         with self._lock:

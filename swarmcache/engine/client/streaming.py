@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 import os
-import stat
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, MappingView, Sequence, Set
@@ -24,7 +23,7 @@ from itertools import groupby, islice
 from typing import Any, Generic, Self, TypeVar
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.batches import opened_sources
+from swarmcache.engine.client.batches import file_size_bytes, opened_sources
 from swarmcache.engine.client.daemon_client import AnyPath, BaseClient
 from swarmcache.engine.client.files.source import Relayed, Source, open_source
 from swarmcache.engine.client.holds import Hold, held_copy, silence_limit_s
@@ -398,14 +397,7 @@ def _measure(files: Sequence[_File]) -> None:
 
 
 def _size_of(name: bytes) -> int | None:
-    """The size of a regular file; None for any other name."""
-    if is_hub_name(name) or has_bucket_scheme(name):
-        return None
-    check_cancelled()
-    with suppress(OSError, ValueError):
-        status = os.stat(name)
-        return status.st_size if stat.S_ISREG(status.st_mode) else None
-    return None
+    return None if is_hub_name(name) or has_bucket_scheme(name) else file_size_bytes(name)
 
 
 def _is_container(items: Iterable[object]) -> bool:

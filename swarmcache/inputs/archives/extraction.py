@@ -159,7 +159,7 @@ class Extraction:
 
     def _unpack(self, fd: int, directory: str, archive: Answer) -> Unpacker:
         """Unpack the open archive into the directory, with progress reports and the timeout."""
-        progress = UnpackProgress(0, self._asked, dict.fromkeys(Progress.__slots__, 0))
+        progress = UnpackProgress.blank(0, self._asked)
         progress.complete(archive)
         check_at_s, show_at_s = 0.0, now_s() + PROGRESS_S
 

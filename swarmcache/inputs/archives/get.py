@@ -46,8 +46,8 @@ def extract_archive(request: Request, limit_bytes: int | None, variant: Variant)
     """``get_extracted`` for a caller that names the archive in its own message."""
     request = resolve_single(request)
 
-    def extract(relay: OnProgress) -> Answer:
-        return _find_or_extract(request.replace(on_progress=relay), limit_bytes, variant)
+    def extract(report: OnProgress) -> Answer:
+        return _find_or_extract(request.replace(on_progress=report), limit_bytes, variant)
 
     try:
         return call(extract, request.paths, request.left_s(), request.on_progress)
@@ -108,7 +108,7 @@ def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant
         except SourceChanged as error:
             reason = str(error)
         except (SwarmcacheError, OSError) as error:
-            reason = reason_of(error) if isinstance(error, OSError) else str(error)
+            reason = reason_of(error)
             is_removed = isinstance(error, FileNotFoundError)
             if not (is_removed or request.connections.has_new_daemon(began_s)):
                 break

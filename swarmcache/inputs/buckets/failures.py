@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Iterator
 from http import HTTPStatus
 
 from botocore import exceptions
 
-from swarmcache.errors import SourceUnreadable
+from swarmcache.errors import SourceUnreadable, causes_of
 
 # These include all that botocore's own rules repeat.
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504, 509)
@@ -70,7 +69,7 @@ def failure_of(error: Exception, endpoint: str = "") -> RequestFailed:
     if isinstance(error, exceptions.ClientError):
         return _failure_of_reply(error, endpoint)
 
-    causes = list(_causes_of(error))
+    causes = causes_of(error)
     for cause in causes:
         if isinstance(cause, ssl.SSLCertVerificationError):
             problem = f"the endpoint's certificate is not trusted ({cause.verify_message})"
@@ -117,9 +116,3 @@ def _refusal_of_proxy(status: int, endpoint: str) -> RequestFailed:
 def _is_of_urllib3(error: Exception) -> bool:
     """Whether botocore has let an error of its transport through, as it does while it streams."""
     return type(error).__module__.startswith("urllib3.")
-
-
-def _causes_of(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__

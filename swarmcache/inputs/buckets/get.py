@@ -131,10 +131,8 @@ class _Waits:
             raise NotCached(reason, reason_code=ReasonCode.TIMEOUT)
 
         if self._on_progress is not None:
-            counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
-            message = dict.fromkeys((*counts, "peers"), 0) | {"waiting_for": party}
             with self._lock:
-                self._on_progress(Progress(index, url, message))
+                self._on_progress(Progress.blank(index, url, waiting_for=party))
 
 
 def _get_objects(request: Request) -> Generator[Answer, None, None]:

@@ -10,13 +10,14 @@ import ssl
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from typing import NoReturn
 
 import msgspec
 
+from swarmcache.errors import causes_of
 from swarmcache.inputs.hub import files
 from swarmcache.inputs.hub.name import is_commit, is_inside
 from swarmcache.inputs.hub.repository import File, Repository, Tree
@@ -213,7 +214,7 @@ def _exit() -> NoReturn:
 
 def _failure(error: BaseException) -> Outcome:
     """Classify an exception. Its text is not kept, since it can quote a token or a signed URL."""
-    chain = list(_causes(error))
+    chain = causes_of(error)
     responses = [getattr(each, "response", None) for each in chain]
     if (response := next((each for each in responses if each is not None), None)) is not None:
         status, headers = response.status_code, response.headers
@@ -244,12 +245,6 @@ def _os_error_in(chain: list[BaseException]) -> OSError | None:
             number = int(found[1])
             return OSError(number, os.strerror(number))
     return None
-
-
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
 
 
 def _cause_of(status: int, code: str | None, message: str | None) -> Cause:

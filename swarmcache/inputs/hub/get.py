@@ -122,7 +122,6 @@ def _report_download(
     report: Callable[[Progress], None], index: int, asked: bytes, done_bytes: int, total_bytes: int
 ) -> None:
     """Report a download from the Hub as a wait, since no byte has reached this node yet."""
-    counts = ("from_peers_bytes", "from_file_server_bytes", "recovered_bytes", "peers")
     sizes = f"{rounded_size(done_bytes)} of {rounded_size(total_bytes)}"
-    message = {"size_bytes": total_bytes, "waiting_for": f"the download from the Hub ({sizes})"}
-    report(Progress(index, asked, dict.fromkeys(counts, 0) | message))
+    waiting_for = f"the download from the Hub ({sizes})"
+    report(Progress.blank(index, asked, size_bytes=total_bytes, waiting_for=waiting_for))

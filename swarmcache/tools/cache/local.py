@@ -271,8 +271,9 @@ def verify(
 def _run(
     request: AboutCache, socket: Path | None, config_file: Path | None, *, as_json: bool
 ) -> None:
-
-    raise typer.Exit(run_request(BaseClient(socket, config_file), request, as_json=as_json))
+    """Send a request, report its failures on stderr, and exit."""
+    answers = _ask(BaseClient(socket, config_file), request)
+    raise typer.Exit(_show_outcomes(answers, request, as_json=as_json))
 
 
 def _print_files(files: Iterable[FileListed], *, as_json: bool) -> None:
@@ -288,11 +289,6 @@ def _print_files(files: Iterable[FileListed], *, as_json: bool) -> None:
                     table = FileTable(file, screen.width if screen.is_terminal else None)
                     print(table.heading())
                 print(table.row(file))
-
-
-def run_request(client: BaseClient, request: AboutCache, *, as_json: bool) -> int:
-    """Send a request, report its failures on stderr, and return the exit code."""
-    return _show_outcomes(_ask(client, request), request, as_json=as_json)
 
 
 def _show_outcomes(answers: Iterable[AboutFile], request: AboutCache, *, as_json: bool) -> int:

@@ -1,4 +1,4 @@
-"""Cached files and directories behind the one interface that ``handler.py`` uses: ``Stored``."""
+"""Cached files and directories, with the same methods for ``handler.py``. They raise LocalError."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from msgspec import structs
 
@@ -53,50 +53,6 @@ class Kept(NamedTuple):
 
     stay: Stay = Stay()
     pid: int | None = None
-
-
-class Stored(Protocol):
-    """A file, a directory, a part of one, or an extraction. Methods raise LocalError."""
-
-    @property
-    def copy_id(self) -> CopyId: ...
-
-    @property
-    def sources(self) -> Sequence[bytes]:
-        """The real paths that a user must be able to read to get it."""
-
-    def is_being_fetched(self) -> bool:
-        """Whether it is being fetched right now."""
-
-    def unpinned_bytes(self) -> int:
-        """What a pin would add to the size of all that is pinned. Blocks."""
-
-    def pin(self, uid: int) -> bool:
-        """Pin it for a user. Returns False if it is no longer cached. Blocks."""
-
-    def unpin(self, uid: int | None) -> None:
-        """Remove one user's pin, or (None) all pins. Blocks."""
-
-    def outcomes(self, refusal: str = "") -> Outcomes:
-        """Yield a reply for each file: success, or failure with ``refusal`` as the reason."""
-
-    def remove(self, *, even_pinned: bool) -> Outcomes:
-        """Remove it from the cache, and yield the result for each file."""
-
-    def verify(self) -> Outcomes:
-        """Verify its checksums, and yield the result for each file."""
-
-
-class Page(Protocol):
-    """Stored objects that are handled together, to share round trips."""
-
-    @property
-    def items(self) -> Sequence[Stored]: ...
-
-    def describe(
-        self, reader: User, *, whole: bool
-    ) -> AsyncIterator[Sequence[FileListed | FileOutcome]]:
-        """The lines of ``ls``. ``whole``: one for a directory, not one for each of its files."""
 
 
 def pinned_by(names: Iterable[str]) -> str:
@@ -153,6 +109,7 @@ class StoredFile:
 
     @property
     def sources(self) -> Sequence[bytes]:
+        """The real paths that a user must be able to read to get it."""
         return [self.entry.replica.path]
 
     def is_being_fetched(self) -> bool:
@@ -161,15 +118,19 @@ class StoredFile:
         return fetching is not None and fetching.must_finish
 
     def unpinned_bytes(self) -> int:
+        """What a pin would add to the size of all that is pinned. Blocks."""
         return 0 if self.entry.pinned_by else self.entry.replica.stored_bytes
 
     def pin(self, uid: int) -> bool:
+        """Pin it for a user. Returns False if it is no longer cached. Blocks."""
         return self.context.cache.pin(self.version_id, uid)
 
     def unpin(self, uid: int | None) -> None:
+        """Remove one user's pin, or (None) all pins. Blocks."""
         self.context.cache.unpin(self.version_id, uid)
 
     async def outcomes(self, refusal: str = "") -> Outcomes:
+        """Yield success, or failure with ``refusal`` as the reason."""
         yield [self._refused(refusal) if refusal else self._done()]
 
     def _done(self, note: str = "") -> FileOutcome:
@@ -254,6 +215,7 @@ class FilePage:
     items: Sequence[StoredFile]
 
     async def describe(self, reader: User, *, whole: bool) -> AsyncIterator[list[FileListed]]:
+        """The lines of ``ls``. ``whole`` matters only for a directory."""
         context, entries = self.context, [item.entry for item in self.items]
         version_ids = [item.version_id for item in self.items]
         (holders, _), states, names = await asyncio.gather(
@@ -496,6 +458,10 @@ class StoredDirectory:
             return 0
         holders, _ = await self.context.pending.holders([version_id])
         return None if holders is None else holders[0].count
+
+
+Stored = StoredFile | StoredDirectory
+Page = FilePage | StoredDirectory  # what is handled together, to share round trips
 
 
 def _file(whole: FileListed, page: SmallFiles, path: bytes, size_bytes: int) -> FileListed:

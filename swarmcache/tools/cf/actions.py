@@ -222,8 +222,7 @@ def show_destination(client: BaseClient, asked: bytes, config: CfConfig) -> int:
     try:
         path = _output_path(client, real_path, config)
     except (OSError, ValueError, SwarmcacheError) as error:
-        reason = str(error) if isinstance(error, SwarmcacheError) else reason_of(error)
-        print_stderr(f"ERROR: no directory for it on this node: {reason}")
+        print_stderr(f"ERROR: no directory for it on this node: {reason_of(error)}")
         print_stderr("LOG: no local cache available")
         path = real_path
     print_result(path)

@@ -17,6 +17,7 @@ import pwd
 import stat
 
 from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.values.locations import home_dir
 from swarmcache.values.text_files import to_utf8
 
 FILE_NAME = b".cmclient"
@@ -41,8 +42,6 @@ CLUSTER_HOST_PREFIXES = ("cluster-cn", "cn-")
 
 class CfConfig:
     """The parsed file. ``cache_dir`` is None if unset; ``warnings`` are lines for stderr."""
-
-    __slots__ = ("cache_dir", "ignore_bundle", "warnings")
 
     def __init__(self) -> None:
         self.cache_dir: str | None = None
@@ -74,13 +73,8 @@ def read_config(named: str | None) -> CfConfig:
 
 
 def _default_file() -> bytes | None:
-    home = os.environb.get(b"HOME", b"")
-    if not home.startswith(b"/"):
-        try:
-            home = os.fsencode(pwd.getpwuid(os.getuid()).pw_dir)
-        except KeyError:  # no passwd entry, as in some containers
-            return None
-    return home + b"/" + FILE_NAME
+    home = home_dir(os.environ, os.getuid())
+    return None if home is None else os.fsencode(home) + b"/" + FILE_NAME
 
 
 def _read(file: bytes) -> str:

@@ -186,18 +186,6 @@ class Arguments:
     ``conjunct``: cache all files of a bundle or none. ``register``: ``-cp`` also caches the file.
     """
 
-    __slots__ = (
-        "bundle",
-        "config_file",
-        "conjunct",
-        "debug",
-        "limit",
-        "mode",
-        "names",
-        "register",
-        "warnings",
-    )
-
     def __init__(self) -> None:
         self.mode = GET
         self.names: list[str] = []

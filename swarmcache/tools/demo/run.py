@@ -243,7 +243,7 @@ class Demo:
     @contextmanager
     def _shown(self) -> Iterator[_Display]:
         """Yield the progress display, which is live on a terminal during the block."""
-        display = _Display(self._size_bytes, NODES)
+        display = _Display(self._size_bytes)
         if not self._console.is_terminal:
             display.print_line = lambda line: self._console.print(line, markup=False)
             yield display
@@ -362,9 +362,9 @@ def _is_alive(pid: int) -> bool:
 class _Display:
     """Shows each node's progress: a live table on a terminal, otherwise a line per second."""
 
-    def __init__(self, size_bytes: int, node_count: int) -> None:
+    def __init__(self, size_bytes: int) -> None:
         self._size_bytes = size_bytes
-        self._sources = [(0, 0)] * node_count  # bytes from the file server, from other nodes
+        self._sources = [(0, 0)] * NODES  # bytes from the file server, from other nodes
         self._next_line_s = 0.0
         self.print_line: Callable[[str], None] = lambda _: None  # a terminal shows the table
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import glob
 import os
-import stat
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -21,7 +20,7 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import other_paths, stringify_path
 
 from swarmcache.api import Client
-from swarmcache.engine.client.batches import LOOK_AHEAD_MAX
+from swarmcache.engine.client.batches import LOOK_AHEAD_MAX, file_size_bytes
 from swarmcache.engine.client.threads import (
     CLEANUP_S,
     CallState,
@@ -133,7 +132,7 @@ class BulkReader:
         """The distinct regular files among these paths, in two lists; none after a timeout."""
         names = list(map(os.fsencode, paths))
         try:
-            found = call(lambda _: side_by_side(_file_size_bytes, names), names, self.timeout_s)
+            found = call(lambda _: side_by_side(file_size_bytes, names), names, self.timeout_s)
         except TimedOut:
             return [], []
 
@@ -141,16 +140,6 @@ class BulkReader:
         small = [path for path in sizes if sizes[path] <= SMALL_FILE_MAX_BYTES]
         large = [path for path in sizes if sizes[path] > SMALL_FILE_MAX_BYTES]
         return small, large
-
-
-def _file_size_bytes(path: bytes) -> int | None:
-    """The size of a regular file; None for any other path."""
-    check_cancelled()
-    try:
-        status = os.stat(path)
-    except (OSError, ValueError):
-        return None
-    return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
 def map_steps(

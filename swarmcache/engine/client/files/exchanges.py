@@ -390,11 +390,9 @@ class Exchanges:
     ) -> None:
         """Answer a file that a lookup has fetched, ``read_bytes`` of it from the file server."""
         if self._on_progress is not None:
-            # A blank progress report, in which ``_answer`` fills in the bytes.
-            counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
-            message = dict.fromkeys(counts, 0)
-            message["peers"] = 1 if read_bytes < exchange.source.size_bytes else 0
-            exchange.progress = Progress(exchange.index, exchange.asked, message)
+            peers = 1 if read_bytes < exchange.source.size_bytes else 0
+            # ``_answer`` fills in the bytes.
+            exchange.progress = Progress.blank(exchange.index, exchange.asked, peers=peers)
         self._answer(exchange, exchange.fetched(copy, read_bytes, has_joined=has_joined))
 
     # --- single requests --------------------------------------------------------------------------

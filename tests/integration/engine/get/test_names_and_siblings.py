@@ -485,7 +485,7 @@ def test_a_fetched_file_renews_its_sidecars_among_any_number_of_copies(
     client, tmp_path, monkeypatch, way
 ):
     if way != "listed":
-        monkeypatch.setattr(siblings, "BYTES_PER_QUESTION", 0)
+        monkeypatch.setattr(siblings, "BYTES_PER_LS", 0)
     others = [write(tmp_path / f"s{number}.bai", "old") for number in range(2, 4 * SAMPLE_MAX)]
     indexes = [write(tmp_path / name, "old") for name in ("s1.bai", "s1.bam.bai")]
     if way.endswith("copy"):
@@ -514,7 +514,7 @@ def test_a_fetched_file_renews_even_its_unclaimed_sidecars(client, tmp_path):
 
 @pytest.mark.parametrize("is_alias", [False, True])
 def test_only_the_sidecars_of_an_alias_need_a_listing(client, tmp_path, monkeypatch, is_alias):
-    monkeypatch.setattr(siblings, "BYTES_PER_QUESTION", 0)
+    monkeypatch.setattr(siblings, "BYTES_PER_LS", 0)
     listed, starting_with = [], siblings.Sidecars._starting_with
     monkeypatch.setattr(
         siblings.Sidecars, "_starting_with", lambda *it: listed.append(it) or starting_with(*it)

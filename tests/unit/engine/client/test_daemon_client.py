@@ -503,7 +503,7 @@ def test_open_waits_for_a_kernel_lease_on_the_source(daemon: ScriptedDaemon, sou
 def test_a_hit_imports_no_slow_modules(daemon: ScriptedDaemon, source: Path) -> None:
     get(daemon, source)
     program = (
-        "import sys; from swarmcache.engine.client.daemon_client import Client;"
+        "import sys; from swarmcache.engine.client.daemon_client import BaseClient as Client;"
         f"assert Client({str(daemon.path)!r}).get({str(source)!r}).hit;"
         "print(sorted({'msgspec', 'socket', 'typing', 'pathlib', 'tomllib'} & set(sys.modules)))"
     )

@@ -26,7 +26,7 @@ def found(words: str) -> dict[str, Any]:
     arguments, plain = parse(words.split()), Arguments()
     return {
         name: getattr(arguments, name)
-        for name in Arguments.__slots__
+        for name in vars(Arguments())
         if getattr(arguments, name) != getattr(plain, name)
     }
 
