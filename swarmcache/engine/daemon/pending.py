@@ -9,7 +9,6 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.wire.control import Holders
 from swarmcache.engine.wire.status import Cluster
@@ -22,30 +21,25 @@ class PendingRequests:
     def __init__(self, submit: Callable[[events.NodeEvent], None]) -> None:
         self._submit = submit
         self._numbers = itertools.count(1)
-        self._waiters: dict[int, tuple[Callable[[Any], None], User | None]] = {}
+        self._waiters: dict[int, Callable[[Any], None]] = {}
         self._cluster_status: asyncio.Future[events.AnswerStatus] | None = None  # in flight
 
     def __contains__(self, number: int) -> bool:
         return number in self._waiters
 
-    def add(self, on_reply: Callable[[Any], None], user: User | None = None) -> int:
+    def add(self, on_reply: Callable[[Any], None]) -> int:
         """Allocate a request number. ``on_reply`` gets every reply to it until ``remove``."""
         number = next(self._numbers)
-        self._waiters[number] = (on_reply, user)
+        self._waiters[number] = on_reply
         return number
 
     def remove(self, number: int) -> None:
         self._waiters.pop(number, None)
 
-    def users(self, number: int) -> list[User]:
-        """The user who waits for a request, or an empty list once it has ended."""
-        _, user = self._waiters.get(number, (None, None))
-        return [] if user is None else [user]
-
     def deliver(self, reply: events.Reply) -> None:
         """Pass a reply to its waiter. A reply to a request that has ended is dropped."""
         if reply.request in self._waiters:
-            self._waiters[reply.request][0](reply)
+            self._waiters[reply.request](reply)
 
     async def ask(self, send: Callable[[int], None], *, cancel: bool = False) -> Any:
         """Call ``send`` with a new number and return the first reply.

@@ -107,7 +107,7 @@ class GroupTransfers:
             self._lent.pop(number).owner.release()
             on_answer(answer)
 
-        number = pending.add(answered, lent.user)
+        number = pending.add(answered)
         lent.owner.retain()
         self._lent[number] = lent
         self._submit(events.FilesWanted(number, versions, file_server, lent.user.name))
