@@ -23,6 +23,7 @@ from swarmcache.run.copying.rsync_words import (
     is_renamed,
     lists_of,
     resolved,
+    split_source,
 )
 from swarmcache.run.copying.stand_ins import Change
 from swarmcache.system.job_mounts import has_mounts_below, own_directory
@@ -117,7 +118,7 @@ def _sources_in(skeleton: bytes, arguments: Arguments) -> Iterator[str]:
     """The skeleton's counterparts of the sources. A wider one would widen ``--delete`` too."""
     marker = b"/./" if is_relative(arguments) else b"/"
     for source in map(os.fsencode, arguments.operands[:-1]):
-        _, name = _split(source, arguments)
+        _, name = split_source(source, arguments)
         if os.path.isdir(skeleton + marker + name):
             yield os.fsdecode(skeleton + marker + name)
 
@@ -200,7 +201,7 @@ def _temporary_file(environ: Mapping[str, str]) -> IO[bytes]:
 
 def _changes(arguments: Arguments, output: bytes) -> Iterator[Change]:
     *sources, target = map(os.fsencode, arguments.operands)
-    tops = _Tops([_split(source, arguments) for source in sources])
+    tops = _Tops([split_source(source, arguments) for source in sources])
     has_new_name = is_renamed(arguments)
     real_directory = cache(os.path.realpath)
 
@@ -216,7 +217,7 @@ def _changes(arguments: Arguments, output: bytes) -> Iterator[Change]:
 
 
 class _Tops:
-    """Finds the source of each name that rsync prints. ``sources``: the results of ``_split``.
+    """Finds the source of each name that rsync prints. ``sources``: from ``split_source``.
 
     A file that merely lies beside a source is none. Of several sources, rsync takes the first
     that exists.
@@ -259,17 +260,3 @@ class _Tops:
                     for name in os.listdir(os.path.join(self._tops[index], directory)):
                         entries.setdefault(name, []).append(index)
         return self._entries[directory]
-
-
-def _split(source: bytes, arguments: Arguments) -> tuple[bytes, bytes]:
-    """The directory from which rsync names the files of a source, and the source's own name."""
-    if arguments.has("--files-from"):
-        return source, b""
-    if is_relative(arguments):
-        top, marker, name = source.partition(b"/./")
-        if marker:
-            return top or b"/", name
-        return b"/" if source.startswith(b"/") else b".", source.lstrip(b"/")
-
-    directory, name = os.path.split(source)
-    return (source, b"") if name in (b"", b".", b"..") else (directory or b".", name)

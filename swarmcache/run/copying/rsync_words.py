@@ -72,6 +72,20 @@ def is_relative(arguments: Arguments) -> bool:
     return arguments.last_of("-R", "--relative", "--no-R", "--no-relative") in ("-R", "--relative")
 
 
+def split_source(source: bytes, arguments: Arguments) -> tuple[bytes, bytes]:
+    """The directory from which rsync names the files of a source, and the source's own name."""
+    if arguments.has("--files-from"):
+        return source, b""
+    if is_relative(arguments):
+        top, marker, name = source.partition(b"/./")
+        if marker:
+            return top or b"/", name
+        return b"/" if source.startswith(b"/") else b".", source.lstrip(b"/")
+
+    directory, name = os.path.split(source)
+    return (source, b"") if name in (b"", b".", b"..") else (directory or b".", name)
+
+
 def lists_of(arguments: Arguments) -> Iterator[tuple[Option, str]]:
     """The options that name a file of names or rules, each with that file's path."""
     for option in arguments.options:
@@ -113,23 +127,13 @@ def _resolve_sources(arguments: Arguments) -> bool:
     follows_last = arguments.has("-L", "--copy-links", "-k", "--copy-dirlinks")
     is_complete = True
     for index, typed in enumerate(arguments.operands[:-1]):
-        top = _before_sent_name(typed, arguments)
-        source = (resolved(top) or top) + typed.removeprefix(top)
+        top = os.fsdecode(split_source(os.fsencode(typed), arguments)[0])
+        source = typed.replace(top, resolved(top) or top, 1)
         arguments.replace_operand(index, source)
 
         entered = source if follows_last and os.path.isdir(source) else os.path.dirname(source)
         is_complete &= resolved(entered) in (entered, None)
     return is_complete
-
-
-def _before_sent_name(source: str, arguments: Arguments) -> str:
-    """The start of a source that does not appear at the destination."""
-    if arguments.has("--files-from"):
-        return source
-    top, separator, _ = (
-        source.partition("/./") if is_relative(arguments) else source.rpartition("/")
-    )
-    return top + separator if separator else ""
 
 
 def _resolve_for_receiver(arguments: Arguments) -> None:
