@@ -28,7 +28,7 @@ from swarmcache.run.mounts import namespace
 from swarmcache.run.workspace import links
 from swarmcache.system.linux import O_PATH
 from swarmcache.system.procfs import read_mountinfo, unescaped
-from swarmcache.values.paths import is_below, is_within, with_ancestors
+from swarmcache.values.paths import is_below, is_within, parent_of, with_ancestors
 
 # A mount that is hidden by another, or closed to the user. The job cannot reach it either.
 _UNREACHABLE = (errno.EACCES, errno.ENOENT, errno.EINVAL)
@@ -147,12 +147,14 @@ def _without_links(original: bytes) -> bytes:
 
 def _tops_for(directories: list[bytes], points: Collection[bytes]) -> list[bytes]:
     """The ``_top_for`` each directory, without those that are within another."""
-    tops: list[bytes] = []
+    if b"/" in directories:  # it is not among the ``with_ancestors`` of the others
+        return [b"/"]
+
+    tops: set[bytes] = set()
     for directory in directories:
-        if not any(is_within(directory, top) for top in tops):
-            new = _top_for(directory, points)
-            tops = [new, *(top for top in tops if not is_within(top, new))]
-    return tops
+        if tops.isdisjoint(with_ancestors(directory)):
+            tops.add(_top_for(directory, points))
+    return sorted(top for top in tops if tops.isdisjoint(with_ancestors(parent_of(top))))
 
 
 def _top_for(directory: bytes, points: Collection[bytes]) -> bytes:
