@@ -12,10 +12,11 @@ Invariant: these files expire only after a job has named them to their user.
 
 from __future__ import annotations
 
+import glob
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -140,29 +141,32 @@ def move_out(path: bytes, base: bytes, name: bytes) -> bytes:
 
 
 def beside_caches(places: Iterable[Path]) -> list[bytes]:
-    """This user's directories of killed jobs in these places. Removes the links to former ones."""
-    found = set()
+    """This user's directories of killed jobs that are in these places, or have a link there."""
+    return sorted({directory for _, directory in _entries_in(places) if directory})
+
+
+def remove_stale_links(places: Iterable[Path]) -> None:
+    """Remove this user's links to directories of killed jobs that are gone."""
+    for path, directory in _entries_in(places):
+        if not directory and os.path.islink(path):
+            with suppress(OSError):
+                os.unlink(path)
+
+
+def _entries_in(places: Iterable[Path]) -> Iterator[tuple[bytes, bytes]]:
+    """Each entry of this user that is named after a killed job, with its ``_directory_at``."""
     for place in {os.path.realpath(bytes(place)) for place in places}:
-        with suppress(OSError):
-            for name in os.listdir(place):
-                if name.startswith(KILLED_PREFIX):
-                    found.add(_directory_at(os.path.join(place, name)))
-    return sorted(filter(None, found))
+        for path in glob.glob(os.path.join(glob.escape(place), KILLED_PREFIX + b"*")):
+            with suppress(OSError):
+                if os.lstat(path).st_uid == os.geteuid():
+                    yield path, _directory_at(path)
 
 
 def _directory_at(path: bytes) -> bytes:
-    """The user's directory that is at a path, or that the user's link there names; or empty."""
-    with suppress(OSError):
-        if os.lstat(path).st_uid != os.geteuid():
-            return b""
-        if not os.path.islink(path):
-            return path if _is_own_directory(path) else b""
-
-        target = os.readlink(path)
-        if os.path.basename(target) == os.path.basename(path) and _is_own_directory(target):
-            return target
-        os.unlink(path)
-    return b""
+    """The user's directory at a path or behind the link there; or empty. Raises OSError."""
+    target = os.readlink(path) if os.path.islink(path) else path
+    has_same_name = os.path.basename(target) == os.path.basename(path)
+    return target if has_same_name and _is_own_directory(target) else b""
 
 
 def _is_own_directory(path: bytes) -> bool:
@@ -213,7 +217,7 @@ def remove_expired(directories: Iterable[bytes], on_progress: OnProgress) -> Non
 def remove(directory: bytes, on_progress: OnProgress = lambda: None) -> bool:
     """Remove one of ``beside_caches`` with its link. Returns whether it is gone."""
     remove_tree(_path(directory), on_progress)
-    beside_caches(place.path for place in socket_places())
+    remove_stale_links(place.path for place in socket_places())
     return not os.path.lexists(directory)
 
 

@@ -44,6 +44,7 @@ def remove_in_background(
         killed_files.remove_expired(killed_files.beside_caches(parents), pulse)
 
     with ExitStack() as locks, suppress(OSError):
+        killed_files.remove_stale_links(parents)
         leftovers = seize(parents, locks, is_needed, swarm)
         if leftovers or killed_files.beside_caches(parents):
             child = fork_child(lambda: clean_up(leftovers))

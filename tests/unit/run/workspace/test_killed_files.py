@@ -110,6 +110,20 @@ def test_on_a_full_disk_the_copies_go_first_and_the_results_never(view, tmp_path
     assert sweep(tmp_path) == [f"{KILLED}/result"]
 
 
+def test_a_stale_link_outlasts_a_listing_but_not_the_start_of_a_job(tmp_path):
+    write(tmp_path, {f"base/{KILLED}/result": "1", f"sockets/{KILLED}-file": "1"})
+    sockets = tmp_path / "sockets"
+    for name in (KILLED, f"{KILLED}-gone"):
+        (sockets / name).symlink_to(tmp_path / "base" / name)
+
+    assert killed_files.beside_caches([sockets]) == [bytes(tmp_path / "base" / KILLED)]
+    assert len(os.listdir(sockets)) == 3
+
+    with ExitStack() as stack:
+        leftovers.remove_in_background([sockets], f"{PREFIX}8-cd", lambda _: False, stack)
+    assert sorted(os.listdir(sockets)) == [KILLED, f"{KILLED}-file"]
+
+
 @pytest.mark.as_root
 def test_the_directories_and_links_of_other_users_are_not_mine(tmp_path):
     write(tmp_path, {f"base/{KILLED}/result": "1", f"base/{KILLED}c/result": "1"})
