@@ -99,12 +99,8 @@ def bypassed(command: Sequence[str], inputs: Sequence[Input], directory: str) ->
     for given in inputs:
         original = os.path.normpath(os.fsdecode(given.path))
         is_named = any(path.startswith(original + "/") for path in paths)
-        if (
-            given.name
-            and given.original
-            and is_named
-            and not re.search(rf"[${{]{given.name}\b", text)
-        ):
+        has_placeholder = re.search(rf"[${{]{given.name}\b", text)
+        if given.name and given.original and is_named and not has_placeholder:
             remedy = "omit the path" if given.is_environment else f"write {{{given.name}}}"
             lines.append(
                 f"{given.option}: the command names {original!r}, which is on the file server:"

@@ -12,7 +12,6 @@ import os
 import stat
 import sys
 import threading
-from contextlib import closing
 
 import msgspec
 
@@ -27,7 +26,7 @@ from swarmcache.engine.wire.directories import Need
 from swarmcache.engine.wire.status import UNREADABLE
 from swarmcache.errors import ReasonCode, SourceUnreadable
 from swarmcache.site_list.updates import FROM_SERVER_OPTION, Update
-from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS, MountTable, find_mount
+from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS, current_mounts, find_mount
 from swarmcache.system.service.process_setup import set_up_process
 from swarmcache.values.paths import is_within
 
@@ -125,11 +124,10 @@ def _why_unavailable(path: bytes) -> str:
 
 def _is_on_server(path: bytes) -> bool:
     """Whether a path is on a file system that is not known to be local."""
-    with closing(MountTable()) as table:
-        try:
-            mount = find_mount(table.current(), os.path.realpath(path))
-        except SourceUnreadable:
-            return False
+    try:
+        mount = find_mount(current_mounts(), os.path.realpath(path))
+    except SourceUnreadable:
+        return False
     return mount.fs_type not in LOCAL_FILE_SYSTEMS
 
 

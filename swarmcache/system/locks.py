@@ -1,4 +1,4 @@
-"""Tells whether a process is alive by the ``flock`` that it holds."""
+"""The ``flock`` by which a process shows that it is alive, and that a file is its own."""
 
 from __future__ import annotations
 
@@ -14,3 +14,12 @@ def is_locked(path: str, directory_fd: int | None = None) -> bool:
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False
+
+
+def try_lock(fd: int) -> bool:
+    """Take an exclusive lock without waiting. False if another descriptor has a lock."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

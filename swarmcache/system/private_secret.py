@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from swarmcache.errors import DirectoryUnusable
+from swarmcache.system.files.disk_calls import closing_fd
 
 SECRET_BYTES = 32
 _SECRET = "secret"  # noqa: S105 (a file name)
@@ -29,11 +30,9 @@ def read_secret(root: str) -> bytes:
         fd = _open_or_create(
             lambda: os.open(_SECRET, flags, dir_fd=directory), lambda: _create_secret(directory)
         )
-    try:
+    with closing_fd(fd):
         _check_private(fd, f"{root}/{_SECRET}")
         secret = os.read(fd, SECRET_BYTES + 1)
-    finally:
-        os.close(fd)
     if len(secret) != SECRET_BYTES:
         raise DirectoryUnusable(f"{root}/{_SECRET} is corrupt", remedy="remove it")
     return secret
@@ -64,11 +63,9 @@ def private_directory(path: str) -> Iterator[int]:
         os.mkdir(path, 0o700)
 
     fd = _open_or_create(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), create)
-    try:
+    with closing_fd(fd):
         _check_private(fd, path)
         yield fd
-    finally:
-        os.close(fd)
 
 
 def _open_or_create(open_it: Callable[[], int], create: Callable[[], None]) -> int:

@@ -44,8 +44,7 @@ def format_duration(duration_s: float) -> str:
     exact = Decimal(repr(duration_s))
     if 0 < duration_s < 1 and exact * 1000 == int(exact * 1000):
         return f"{int(exact * 1000)}ms"
-    text = f"{exact:f}"
-    return (text.removesuffix(".0") if text.endswith(".0") else text) + "s"
+    return f"{exact:f}".removesuffix(".0") + "s"
 
 
 def parse_duration_above_zero(value: object) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from swarmcache.engine.client.names import SELECTION_ADVICE, has_bucket_scheme
 from swarmcache.run.commands import LOADED_S
@@ -67,13 +68,10 @@ def prepare_run(
         if given := directory_options(max_stale, writable):
             options.max_stale_s, options.writable = given.max_stale_s or 0.0, given.writable
 
-    def run() -> int:
-        _warn_of_ignored_cache_dirs(cache_dir or [])
-        return run_command(
-            command, hosts, options, start_timeout, loaded_s=LOADED_S, verbose=verbose
-        )
-
-    return run
+    _warn_of_ignored_cache_dirs(cache_dir or [])
+    return partial(
+        run_command, command, hosts, options, start_timeout, loaded_s=LOADED_S, verbose=verbose
+    )
 
 
 def prepare_start(
@@ -90,12 +88,8 @@ def prepare_start(
     """Validate the options and return the function that starts the swarm. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], [], [], [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
-
-    def start() -> int:
-        _warn_of_ignored_cache_dirs(cache_dir or [])
-        return start_swarm(hosts, options, start_timeout)
-
-    return start
+    _warn_of_ignored_cache_dirs(cache_dir or [])
+    return partial(start_swarm, hosts, options, start_timeout)
 
 
 def prepare_stop() -> Callable[[], int]:

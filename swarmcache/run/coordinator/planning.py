@@ -9,7 +9,6 @@ import os
 from collections.abc import Iterator, MutableMapping, Sequence
 from contextlib import suppress
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmcache.engine.client.files.source import (
@@ -53,7 +52,7 @@ def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
         daemons = True
     configured = configured_encryption()
     if daemons and configured == "require" and options.encrypt is None:
-        options = msgspec.structs.replace(options, encrypt=True)
+        options = replace(options, encrypt=True)
 
     stays = daemons or options.hands_over or options.no_wait
     needed = daemons or bool(options.inputs) or options.encrypt  # each node checks its daemon
@@ -66,7 +65,7 @@ def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
 
     is_alone = sum(len(launcher.nodes) for launcher in launchers) == 1
     if not is_alone:  # each node may have another earlier state
-        options = msgspec.structs.replace(options, trusts_site_list=False)
+        options = replace(options, trusts_site_list=False)
 
     inputs = _resolved(options.inputs)
     has_urls = any(each.is_url for each in inputs)
@@ -75,7 +74,7 @@ def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
         name=f"{swarm_prefix(uid)}{swarm_owner(os.environ, os.getsid(0))}-{os.urandom(4).hex()}",
         job=job_of(os.environ),
         secret=os.urandom(32).hex().encode(),
-        options=msgspec.structs.replace(options, inputs=inputs, recent_work=_recent_work(options)),
+        options=replace(options, inputs=inputs, recent_work=_recent_work(options)),
         alone=is_alone,
         environ=[
             (variable, value)

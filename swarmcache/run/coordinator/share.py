@@ -10,7 +10,7 @@ import re
 import select
 import signal
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import suppress
 
 import msgspec
 
@@ -18,7 +18,7 @@ from swarmcache.errors import SwarmcacheError
 from swarmcache.run.logic.protocol import ALONE, Plan
 from swarmcache.run.processes import fork_child
 from swarmcache.system.console import BadOption, report
-from swarmcache.system.files.mount_table import MountTable, find_mount
+from swarmcache.system.files.mount_table import current_mounts, find_mount
 from swarmcache.values.locations import NO_JOB, SHARE_NAME_PATTERN
 
 _ELSEWHERE = "set XDG_STATE_HOME to a directory of yours that all nodes can write"
@@ -112,8 +112,7 @@ def _read(root: str, name: str) -> _Found:
 
     try:
         secret = hmac.new(read_secret(root), name.encode(), "sha256").hexdigest().encode()
-        with closing(MountTable()) as table:
-            mount = find_mount(table.current(), os.fsencode(os.path.realpath(root)))
+        mount = find_mount(current_mounts(), os.fsencode(os.path.realpath(root)))
     except SwarmcacheError as error:
         return _Found(problem=str(error))
     except OSError as error:

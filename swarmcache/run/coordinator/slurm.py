@@ -18,6 +18,7 @@ from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.coordinator.tasks import is_task_of_srun, number_in
 from swarmcache.run.processes import agent_command
 from swarmcache.system.console import report
+from swarmcache.system.schedulers import output_of
 from swarmcache.values.locations import slurm_components
 
 # Other variables describe the job's own tasks (--gpus-per-task, --mem-per-cpu, --output ...), and
@@ -141,15 +142,8 @@ def _suffixes(environ: Mapping[str, str]) -> list[str]:
 
 def _version(environ: Mapping[str, str]) -> tuple[int, ...]:
     """The year, month and patch level of srun's release. An unknown one counts as recent."""
-    with suppress(OSError, subprocess.TimeoutExpired):
-        done = subprocess.run(
-            ["srun", "--version"],
-            env=environ,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=_VERSION_WAIT_MAX_S,
-            check=False,
-        )
-        if found := re.search(rb"(\d+)\.(\d+)\.(\d+)", done.stdout):
+    with suppress(OSError, subprocess.SubprocessError):
+        output = output_of(["srun", "--version"], environ, _VERSION_WAIT_MAX_S)
+        if found := re.search(r"(\d+)\.(\d+)\.(\d+)", output):
             return tuple(map(int, found.groups()))
     return _OVERLAP_ONE_SIDED_SINCE

@@ -12,7 +12,7 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -38,7 +38,7 @@ from swarmcache.run.mounts.sources import Sources, left_out_of, meant_by, opened
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
-from swarmcache.system.files.mount_table import MountTable, find_mount
+from swarmcache.system.files.mount_table import current_mounts, find_mount
 from swarmcache.system.job_mounts import add_points, read_points
 from swarmcache.system.linux import O_PATH
 from swarmcache.system.procfs import read_mountinfo
@@ -410,8 +410,7 @@ def _keep_automounts(points: Iterable[bytes]) -> None:
     if not any(mount.fs_type == b"autofs" for mount in read_mountinfo()):
         return
 
-    with closing(MountTable()) as table:
-        mounts = table.current()
+    mounts = current_mounts()
     for file_system in {find_mount(mounts, point.rstrip(b"/")).point for point in points}:
         with suppress(OSError):
             os.set_inheritable(os.open(file_system, O_PATH), True)

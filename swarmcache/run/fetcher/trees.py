@@ -38,7 +38,7 @@ from swarmcache.run.reports import send, send_problem
 from swarmcache.run.workspace.view_locks import take_view
 from swarmcache.system.copies import user_directory_of
 from swarmcache.system.files.attributes import own_account, rights_of, set_attributes
-from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
+from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, closing_fd
 from swarmcache.system.logic.copy_modes import CopyModes
 from swarmcache.values.globs import Globs
 from swarmcache.values.locations import LINK_MTIME_NS
@@ -257,12 +257,9 @@ class View:
         status = os.stat(original)
         rights = rights_of(status.st_mode, status.st_gid, original)
 
-        fd = os.open(directory, OPEN_DIRECTORY)
-        try:
-            with suppress(PermissionError):  # it belongs to a daemon under a third account
-                set_attributes(fd, CopyModes(own_account()).of_directory(rights, own_account()))
-        finally:
-            os.close(fd)
+        # It may belong to a daemon under a third account.
+        with closing_fd(os.open(directory, OPEN_DIRECTORY)) as fd, suppress(PermissionError):
+            set_attributes(fd, CopyModes(own_account()).of_directory(rights, own_account()))
 
     def _make_directories(self, directory: bytes) -> None:
         path = self.top

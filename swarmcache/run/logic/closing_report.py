@@ -153,11 +153,8 @@ class _Reads:
         if below and not _is_attributed(own):
             unclear_entries = sum(not all(map(_is_attributed, of_entry)) for of_entry in by_entry)
             return below if unclear_entries < ENTRIES_MIN else [*filter(_is_attributed, below), own]
-        return (
-            below
-            if own.verdict != MountAdvice.OFFERED and 0 < len(below) <= FINDINGS_MAX
-            else [own]
-        )
+        keeps_below = own.verdict != MountAdvice.OFFERED and 0 < len(below) <= FINDINGS_MAX
+        return below if keeps_below else [own]
 
     def _verdict(self, path: bytes) -> MountAdvice:
         if path not in self._attributed:

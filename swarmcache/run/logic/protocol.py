@@ -54,13 +54,8 @@ class Input(msgspec.Struct, frozen=True):
     @property
     def original(self) -> bytes | None:
         """What a node without a copy reads instead. An archive or a URL has no such path."""
-        if self.is_url:
-            return None
-        return (
-            self.path
-            if self.kind in (InputKind.DATA, InputKind.ENVIRONMENT, InputKind.MOUNT)
-            else None
-        )
+        is_archive = self.kind in (InputKind.ARCHIVE, InputKind.PACKED_ENVIRONMENT)
+        return None if is_archive or self.is_url else self.path
 
     @property
     def needs_copy(self) -> bool:

@@ -15,31 +15,30 @@ from collections.abc import Set as AbstractSet
 
 import msgspec
 
+from swarmcache.run.logic.observers import NodeId
 from swarmcache.run.logic.protocol import Granted, Release, Released, ReleaseWanted, Report, Wish
 
 # A node needs milliseconds, unless the file server hangs there.
 ROUND_MAX_S = 20.0
-
-Node = tuple[int, int]  # the number of its launcher, and its index there
 
 
 class ReleaseRounds:
     """``late``: the nodes that have missed a round. None is awaited until it has caught up."""
 
     def __init__(self) -> None:
-        self.late: set[Node] = set()
+        self.late: set[NodeId] = set()
         self._ends_s = math.inf
-        self._parts: dict[Node, list[bytes]] = defaultdict(list)
+        self._parts: dict[NodeId, list[bytes]] = defaultdict(list)
         self._waiting: list[Wish] = []
         self._in_round: list[Wish] = []
         self._number = 0
-        self._answered: set[Node] = set()
+        self._answered: set[NodeId] = set()
 
     @property
     def is_idle(self) -> bool:
         return not (self._waiting or self._in_round)
 
-    def hear(self, node: Node, report: Report | str) -> None:
+    def hear(self, node: NodeId, report: Report | str) -> None:
         if isinstance(report, ReleaseWanted) and report.part:
             self._parts[node].append(report.part)
         elif isinstance(report, ReleaseWanted):
@@ -49,7 +48,7 @@ class ReleaseRounds:
             self._answered.add(node)
             self.late.discard(node)
 
-    def advance(self, awaited: AbstractSet[Node], now_s: float) -> list[Release | Granted]:
+    def advance(self, awaited: AbstractSet[NodeId], now_s: float) -> list[Release | Granted]:
         """The orders that are due for all nodes. ``awaited``: the live ones that have mounts."""
         orders: list[Release | Granted] = []
         missing = awaited - self._answered - self.late

@@ -181,25 +181,25 @@ class Watch:
 
     def _uncover_released(self) -> list[Effect]:
         points = sorted(self.released & self.mounts.keys())
-        in_place = [point for point in points if point not in self._vanished]
-        for point in points:
-            del self.mounts[point]
-            self._vanished.discard(point)
+        in_place = [mount.point for mount in self._forget(points)]
         return [Uncover(in_place)] if in_place else []
 
     def _abandon(self, disk: bytes, cause: Loss) -> Abandon:
         """Forget the mounts and links of a lost cache, and return the effect that undoes them."""
-        mounts = [mount for mount in self.mounts.values() if mount.disk == disk]
+        points = [point for point, mount in self.mounts.items() if mount.disk == disk]
         links = [link for link in self.links.values() if link.disk == disk]
-        in_place = [mount for mount in mounts if mount.point not in self._vanished]
 
         self.disks.discard(disk)
-        for mount in mounts:
-            del self.mounts[mount.point]
-            self._vanished.discard(mount.point)
         for link in links:
             del self.links[link.index]
-        return Abandon(disk, in_place, links, cause)
+        return Abandon(disk, self._forget(points), links, cause)
+
+    def _forget(self, points: Sequence[bytes]) -> list[Mount]:
+        """Forget the mounts at these points, and return those that have not vanished."""
+        mounts = [self.mounts.pop(point) for point in points]
+        in_place = [mount for mount in mounts if mount.point not in self._vanished]
+        self._vanished.difference_update(points)
+        return in_place
 
     def _note_vanished(self, points: Collection[bytes], now_s: float) -> None:
         """Note the mounts that are missing from ``points``. A new loss restarts the backoff."""

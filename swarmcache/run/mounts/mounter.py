@@ -29,6 +29,7 @@ from swarmcache.run.reports import send
 from swarmcache.run.system_calls import bind, make_read_only, unmount
 from swarmcache.system.copies import is_alike
 from swarmcache.system.files.attributes import own_account, rights_of, set_attributes
+from swarmcache.system.files.disk_calls import closing_fd
 from swarmcache.system.linux import O_PATH
 from swarmcache.system.logic.copy_modes import CopyModes, Rights
 from swarmcache.system.procfs import read_mountinfo, unescaped
@@ -259,11 +260,8 @@ def _mount_originals_back(original: bytes, mount: Mount) -> None:
 @contextmanager
 def _opened(path: bytes, flags: int = 0) -> Iterator[bytes]:
     """A name for an original that needs no further lookup, and that no mount hides."""
-    fd = os.open(path, O_PATH | flags)
-    try:
+    with closing_fd(os.open(path, O_PATH | flags)) as fd:
         yield b"/proc/self/fd/%d" % fd
-    finally:
-        os.close(fd)
 
 
 def _mount_onto_itself(path: bytes) -> None:

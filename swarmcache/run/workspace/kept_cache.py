@@ -6,7 +6,6 @@ meanwhile waits for it, instead of doing without the cache.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from collections.abc import Iterator, Mapping
@@ -19,7 +18,7 @@ from swarmcache.run.workspace.owners import is_reserved, needed_by_jobs
 from swarmcache.run.workspace.settings import cache_base_setting
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.system.files.own_directory import open_own_directory
-from swarmcache.system.locks import is_locked
+from swarmcache.system.locks import is_locked, try_lock
 from swarmcache.values.locations import job_of, swarm_prefix
 
 FILES_NAME = "files"  # the daemon's cache directory, in that of a job's cache
@@ -53,7 +52,7 @@ def inspecting(cache: Path) -> Iterator[int]:
             fd = open_own_directory(cache, "run.cache_dir")
             lock_fd = _open_inspection_lock(fd, stack)
             wait_for_inspection(cache)
-            is_free = _try_lock(lock_fd) and _try_lock(fd)
+            is_free = try_lock(lock_fd) and try_lock(fd)
             no_swarm = swarm_prefix(os.geteuid())
             if not is_free or is_reserved(fd, needed_by_jobs(no_swarm)):
                 raise LocalError(
@@ -77,11 +76,3 @@ def _open_inspection_lock(cache_fd: int, stack: ExitStack) -> int:
         return lock_fd
     finally:
         stack.callback(os.close, cache_fd)
-
-
-def _try_lock(fd: int) -> bool:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

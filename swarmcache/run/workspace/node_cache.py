@@ -29,6 +29,7 @@ from swarmcache.run.reports import clean_up_pulse
 from swarmcache.run.workspace import leftovers, owners
 from swarmcache.run.workspace.killed_files import remove_cache
 from swarmcache.system.files.own_directory import open_own_directory
+from swarmcache.system.locks import try_lock
 from swarmcache.values.locations import SWARM_SOCKET_NAME
 
 # A job that looks for leftovers has the directory's lock for a moment.
@@ -84,13 +85,8 @@ class NodeCache:
         return os.stat(".joining", dir_fd=self.fd).st_mtime_ns
 
     def lead(self) -> bool:
-        """Try to become the member that runs the daemon, until ``resign``.
-
-        Returns whether it has.
-        """
-        try:
-            fcntl.flock(self._daemon_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        """Try to become the member that runs the daemon, until ``resign``."""
+        if not try_lock(self._daemon_fd):
             self._was_served = True
             return False
         if os.path.lexists(self.path / SWARM_SOCKET_NAME):

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmcache.engine.client.workers import Workers
-from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
+from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, closing_fd
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
 _DEPTH_MAX = 32
@@ -53,13 +53,10 @@ def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> N
     with suppress(OSError):
         path.chmod(0o700)
         _unlink_all(_batches(path, path.lstat().st_dev, on_progress))
-        top_fd = os.open(path, OPEN_DIRECTORY)
-        try:
+        with closing_fd(os.open(path, OPEN_DIRECTORY)) as top_fd:
             names = os.listdir(top_fd)
             while names:
                 _remove(names.pop(), top_fd, 0, _Top(top_fd, names, on_progress))
-        finally:
-            os.close(top_fd)
         path.rmdir()
 
 
@@ -80,13 +77,9 @@ def _unlink_all(batches: Iterator[_Batch]) -> None:
 
 
 def _unlink(batch: _Batch) -> None:
-    with suppress(OSError):
-        fd = os.open(batch.directory, OPEN_DIRECTORY)
-        try:
-            for name in batch.names:
-                os.unlink(name, dir_fd=fd)
-        finally:
-            os.close(fd)
+    with suppress(OSError), closing_fd(os.open(batch.directory, OPEN_DIRECTORY)) as fd:
+        for name in batch.names:
+            os.unlink(name, dir_fd=fd)
 
 
 def _unlink_concurrently(batches: Iterator[_Batch]) -> None:
@@ -151,10 +144,7 @@ def _remove(name: str, parent_fd: int, depth: int, top: _Top) -> None:
             os.rename(name, moved, src_dir_fd=parent_fd, dst_dir_fd=top.fd)
             top.names.append(moved)
             return
-        fd = os.open(name, OPEN_DIRECTORY, dir_fd=parent_fd)
-        try:
+        with closing_fd(os.open(name, OPEN_DIRECTORY, dir_fd=parent_fd)) as fd:
             for below in os.listdir(fd):
                 _remove(below, fd, depth + 1, top)
-        finally:
-            os.close(fd)
         os.rmdir(name, dir_fd=parent_fd)

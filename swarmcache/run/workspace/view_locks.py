@@ -11,11 +11,13 @@ import fcntl
 import itertools
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
 
 from swarmcache.errors import DaemonRefused
 from swarmcache.run.reports import clean_up_pulse
+from swarmcache.system.files.disk_calls import closing_fd
+from swarmcache.system.locks import try_lock
 from swarmcache.values.locations import VIEW_PREFIX
 from swarmcache.values.views import HANDOVER_S, LOCK_FILE_MAX_BYTES, LOCK_SUFFIX, links_in_lock
 
@@ -52,13 +54,8 @@ def reset_if_killed(view: bytes, reset: Reset) -> None:
                 _empty_unless_needed(view, fd, reset)
 
 
-@contextmanager
-def _lock_file(view: bytes) -> Iterator[int]:
-    fd = os.open(view + LOCK_SUFFIX, os.O_RDWR | os.O_CREAT, 0o644)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
+def _lock_file(view: bytes) -> AbstractContextManager[int]:
+    return closing_fd(os.open(view + LOCK_SUFFIX, os.O_RDWR | os.O_CREAT, 0o644))
 
 
 def _links_in(lock_fd: int) -> list[bytes]:
@@ -83,8 +80,7 @@ def _empty_unless_needed(view: bytes, lock_fd: int, reset: Reset) -> bool:
 def _lock(fd: int) -> bool:
     """Try to lock a view exclusively, waiting briefly for the daemon but not for a job."""
     for _ in range(_LOCK_ATTEMPTS):
-        with suppress(BlockingIOError):
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if try_lock(fd):
             return True
         if os.fstat(fd).st_size:  # another job has it
             return False

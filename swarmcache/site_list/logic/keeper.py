@@ -133,7 +133,6 @@ class SiteKeeper:
         return min(filter(None, found), key=lambda each: len(each.root), default=None)
 
     def check(self) -> None:
-        """Assert the invariants."""
         assert len(self._running()) <= CHECKS_MAX, "too many checks run"
         assert self._running().keys() <= self._entries.keys(), "an unlisted path is being checked"
 

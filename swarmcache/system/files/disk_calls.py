@@ -14,8 +14,8 @@ import mmap
 import os
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 
@@ -84,8 +84,10 @@ def local_error(error: OSError, doing: str) -> LocalError:
 
 
 class DiskErrors:
-    """The context manager of ``disk_errors``. A class, because a generator costs several times as
-    much and this wraps every write."""
+    """Turns every ``OSError`` of a block into a ``LocalError``.
+
+    It is a class, because a generator costs several times as much and this wraps every write.
+    """
 
     __slots__ = ("_doing",)
 
@@ -100,9 +102,16 @@ class DiskErrors:
             raise local_error(error, self._doing) from error
 
 
-def disk_errors(doing: str) -> DiskErrors:
-    """Turn every ``OSError`` of the block into a ``LocalError``."""
-    return DiskErrors(doing)
+disk_errors = DiskErrors
+
+
+@contextmanager
+def closing_fd(fd: int) -> Iterator[int]:
+    """``contextlib.closing`` for a file descriptor."""
+    try:
+        yield fd
+    finally:
+        os.close(fd)
 
 
 def reserve(fd: int, size_bytes: int, *, keep_size: bool = False) -> bool:

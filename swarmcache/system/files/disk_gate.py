@@ -13,8 +13,6 @@ Invariant: no call enters while the gate is shut, or after the call was abandone
 
 from __future__ import annotations
 
-from types import TracebackType
-
 from swarmcache.errors import DiskHangs
 from swarmcache.system.service.executor import Call, current_call
 
@@ -24,18 +22,18 @@ class DiskGate:
     keep."""
 
     def __init__(self) -> None:
-        self._inside: dict[Visit, None] = {}
-        self._why = ""  # why the gate is shut; empty while it is open
+        self.inside: dict[Visit, None] = {}  # the calls in progress
+        self.why = ""  # why the gate is shut; empty while it is open
 
     @property
     def shut(self) -> bool:
         """Whether calls are refused."""
-        return bool(self._why)
+        return bool(self.why)
 
     @property
     def empty(self) -> bool:
         """Whether no call is in progress."""
-        return not self._inside
+        return not self.inside
 
     def visit(self) -> Visit:
         """A context manager to wrap around disk I/O. Entering it raises DiskHangs if refused."""
@@ -43,33 +41,18 @@ class DiskGate:
 
     def require_open(self) -> None:
         """Raise DiskHangs if the gate is shut. Long operations call this to exit early."""
-        if self._why:
-            raise DiskHangs(self._why)
+        if self.why:
+            raise DiskHangs(self.why)
 
     def shut_out(self, why: str) -> None:
         """Shut the gate and abandon the calls in progress."""
-        self._why = why
-        for visit in list(self._inside):
+        self.why = why
+        for visit in list(self.inside):
             if visit.call is not None:
                 visit.call.abandon(DiskHangs(why))
 
     def open(self) -> None:
-        """Admit calls again."""
-        self._why = ""
-
-    def enter(self, visit: Visit) -> None:
-        """Register a call in progress. Raises DiskHangs if it is refused."""
-        self._inside[visit] = None
-        if self._why:  # checked after registering, so that ``shut_out`` misses no call
-            del self._inside[visit]
-            raise DiskHangs(self._why)
-        if visit.call is not None and visit.call.abandoned:
-            del self._inside[visit]
-            raise DiskHangs("the call was abandoned because a disk hung")
-
-    def leave(self, visit: Visit) -> None:
-        """Register the end of a call."""
-        del self._inside[visit]
+        self.why = ""
 
 
 class Visit:
@@ -82,12 +65,14 @@ class Visit:
         self.call: Call | None = current_call()
 
     def __enter__(self) -> None:
-        self._gate.enter(self)
+        gate = self._gate
+        gate.inside[self] = None
+        if gate.why:  # checked after registering, so that ``shut_out`` misses no call
+            del gate.inside[self]
+            raise DiskHangs(gate.why)
+        if self.call is not None and self.call.abandoned:
+            del gate.inside[self]
+            raise DiskHangs("the call was abandoned because a disk hung")
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self._gate.leave(self)
+    def __exit__(self, *_: object) -> None:
+        del self._gate.inside[self]

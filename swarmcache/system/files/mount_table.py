@@ -6,6 +6,7 @@ import os
 import re
 import select
 import threading
+from contextlib import closing
 from dataclasses import dataclass
 
 from swarmcache.errors import SourceUnreadable
@@ -91,7 +92,6 @@ class MountTable:
         self._mounts = self._read()
 
     def close(self) -> None:
-        """Close the kernel's file."""
         self._file.close()
 
     def current(self) -> dict[bytes, MountEntry]:
@@ -118,6 +118,12 @@ class MountTable:
                 unescaped(root),
             )
         return mounts
+
+
+def current_mounts() -> dict[bytes, MountEntry]:
+    """``MountTable.current`` for a caller that asks only once."""
+    with closing(MountTable()) as table:
+        return table.current()
 
 
 def find_mount(mounts: dict[bytes, MountEntry], path: bytes) -> MountEntry:

@@ -21,6 +21,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import TypeVar
 
+from swarmcache.system.devices import device_number
 from swarmcache.system.page_cache import absent_pages, is_in_memory, request_pages
 
 Extent = tuple[int, int, int]  # a file descriptor, an offset and a length in bytes, not 0
@@ -70,7 +71,7 @@ def queue_of(fd: int) -> DiskQueue | None:
 
 @cache
 def _queue_of_device(device: int) -> DiskQueue | None:
-    directory = BLOCK_DEVICES / f"{os.major(device)}:{os.minor(device)}"
+    directory = BLOCK_DEVICES / device_number(device)
     if not directory.exists():
         return None
 

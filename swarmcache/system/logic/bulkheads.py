@@ -100,7 +100,6 @@ class Bulkheads(Generic[Call]):
         return dropped
 
     def check(self) -> None:
-        """Assert the invariant."""
         for owner, calls in self._owners.items():
             assert calls.running, f"{owner} has no running call"
             assert calls.running.total() <= self._owner_max, f"{owner} runs too many calls"

@@ -11,11 +11,11 @@ import errno
 import os
 import stat
 from collections.abc import Sequence
-from contextlib import ExitStack
 
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import Credentials, acting_as
 from swarmcache.engine.daemon.local.ipc import LocalConnection
+from swarmcache.system.files.disk_calls import closing_fd
 from swarmcache.system.linux import O_PATH
 
 DENIED = "you may no longer read its source"
@@ -73,9 +73,7 @@ def _refuses(path: bytes, credentials: Credentials) -> bool:
     Runs in a thread. The type is checked first, because opening a device has side effects.
     """
     try:
-        with acting_as(credentials), ExitStack() as stack:
-            fd = os.open(path, O_PATH | os.O_CLOEXEC)
-            stack.callback(os.close, fd)
+        with acting_as(credentials), closing_fd(os.open(path, O_PATH | os.O_CLOEXEC)) as fd:
             if stat.S_IFMT(os.fstat(fd).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
                 flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
                 os.close(os.open(f"/proc/self/fd/{fd}", flags))

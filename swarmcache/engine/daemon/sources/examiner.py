@@ -168,16 +168,15 @@ class SourceExaminer:
     ) -> list[SourceFile | None]:
         """``examine`` for many descriptors, with None for those that it would refuse."""
         view = self._view()
-        return side_by_side_as(client, lambda fd: self._examine_or_none(fd, client, view), fds)
 
-    def _examine_or_none(
-        self, fd: int, client: Credentials | None, view: _View
-    ) -> SourceFile | None:
-        try:
-            return self._examine(fd, client, view)
-        except (SourceUnreadable, SourceFailed) as error:
-            log.debug("cannot stat a source: %s", error)  # the following ``get`` reports it
-            return None
+        def examine(fd: int) -> SourceFile | None:
+            try:
+                return self._examine(fd, client, view)
+            except (SourceUnreadable, SourceFailed) as error:
+                log.debug("cannot stat a source: %s", error)  # the following ``get`` reports it
+                return None
+
+        return side_by_side_as(client, examine, fds)
 
     def file_server_of_directory(self, fd: int, client: Credentials | None = None) -> str:
         """The file server of a directory. Raises SourceUnreadable, SourceFailed.
@@ -353,7 +352,10 @@ def _named(fd: int, what: str, client: Credentials | None) -> tuple[bytes, os.st
             status = os.fstat(fd)
         return os.readlink(b"/proc/self/fd/%d" % fd), status
     except PermissionError as error:
-        raise _access_denied(what) from error
+        raise SourceFailed(
+            f"the file system denies the daemon access to {what}: "
+            "if it is a private FUSE mount, mount it with -o allow_root or -o allow_other"
+        ) from error
     except OSError as error:
         raise SourceFailed(f"cannot stat {what}: {error}") from error
 
@@ -387,14 +389,6 @@ def check_name(
             seen = _look_up(path)
     if seen is None or not os.path.samestat(seen, status):
         raise SourceUnreadable(_NAME_FAULT)
-
-
-def _access_denied(what: str) -> SourceFailed:
-    """The error for a descriptor on which the daemon may not even call ``fstat``."""
-    return SourceFailed(
-        f"the file system denies the daemon access to {what}: "
-        "if it is a private FUSE mount, mount it with -o allow_root or -o allow_other"
-    )
 
 
 def _look_up(path: bytes) -> os.stat_result | None:

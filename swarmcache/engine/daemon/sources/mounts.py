@@ -6,12 +6,12 @@ import logging
 import os
 import socket
 from collections.abc import Iterable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import lru_cache
 
 from swarmcache.engine.config import Config
 from swarmcache.errors import LocalError, SourceUnreadable
-from swarmcache.system.files.mount_table import MountEntry, MountTable, find_mount
+from swarmcache.system.files.mount_table import MountEntry, current_mounts, find_mount
 from swarmcache.values.file_servers import BUCKET_MOUNTS, file_server_of, traffic_warning
 
 log = logging.getLogger(__name__)
@@ -26,8 +26,8 @@ def warn_of_traffic(mount: MountEntry) -> None:
 
 def misplaced_cache(directory: str) -> LocalError | None:
     """What is wrong with a cache directory at this real path, if it is not on a local disk."""
-    with closing(MountTable()) as table, suppress(SourceUnreadable):
-        mount = find_mount(table.current(), os.fsencode(directory))
+    with suppress(SourceUnreadable):
+        mount = find_mount(current_mounts(), os.fsencode(directory))
         if mount.networked:
             return LocalError(
                 f"the cache directory {directory} is on a network file system ({mount.fs_type}):"

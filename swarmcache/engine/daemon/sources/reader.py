@@ -156,7 +156,9 @@ class SourceAccess:
         try:
             return self.threads.submit(self, None, function, *args)
         except NoThread:
-            return _call_now(function, *args)
+            future: Future[Result] = Future()
+            future.set_result(function(*args))
+            return future
 
     def read(self, source: Source, offset: int, size_bytes: int, buffer: memoryview) -> float:
         """Read a piece into the start of a page-aligned buffer; returns how long that took."""
@@ -276,13 +278,6 @@ def _require_version(version: FileVersion, size_bytes: int, mtime_ns: int, ctime
     same_ctime = version.ctime_ns in (None, ctime_ns)
     if not same_ctime or (size_bytes, mtime_ns) != (version.size_bytes, version.mtime_ns):
         raise SourceChanged("size, modification or change time of the source is another now")
-
-
-def _call_now(function: Callable[..., Result], *args: object) -> Future[Result]:
-    """Call a function in this thread, and return its result as a finished future."""
-    future: Future[Result] = Future()
-    future.set_result(function(*args))
-    return future
 
 
 def _pread(fd: int, buffer: memoryview, offset: int) -> int:

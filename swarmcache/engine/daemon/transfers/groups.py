@@ -88,9 +88,7 @@ class GroupTransfers:
         self._downloads: dict[VersionId, _Download] = {}
         self._fences: dict[int, StoreFence] = {}  # of the running reads, by lease
         self._served: dict[VersionId, GroupFiles] = {}  # complete or not
-        self._offered: dict[
-            VersionId, list[VersionId]
-        ] = {}  # whose manifests have not been read yet
+        self._offered: dict[VersionId, list[VersionId]] = {}  # whose manifests are not read yet
 
     def want(
         self,
