@@ -13,7 +13,7 @@ import os
 from functools import partial
 
 from swarmcache.engine.client.answers import Answer, MountedAnswer
-from swarmcache.engine.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
+from swarmcache.engine.client.bundles import NoBundle, is_listed_path, read_lines_if_bundle, write_result
 from swarmcache.engine.client.files.exchanges import reported
 from swarmcache.engine.client.files.source import lexists, real_path_of, requested_path
 from swarmcache.engine.client.local_socket import Connections, reason_of
@@ -76,7 +76,7 @@ class Bundle:
     @property
     def members(self) -> list[bytes]:
         """The distinct paths to cache."""
-        return [] if self.error_text else list(dict.fromkeys(filter(is_member, self.lines)))
+        return [] if self.error_text else list(dict.fromkeys(filter(is_listed_path, self.lines)))
 
 
 _Item = bytes | Bundle | Answer  # a path, a bundle, or the answer for a bundle that is unreadable
@@ -149,7 +149,7 @@ def _get_all_or_nothing(request: Request, items: list[_Item], stage: Stage) -> I
 
 def _resolved(line: bytes) -> bytes:
     """Replace a line that names a symbolic link with its real path, if that fits on one line."""
-    is_link = is_member(line) and lexists(line) and os.path.islink(line)
+    is_link = is_listed_path(line) and lexists(line) and os.path.islink(line)
     real_path = real_path_of(line) if is_link else line
     return line if b"\n" in real_path else real_path
 

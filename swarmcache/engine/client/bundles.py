@@ -49,7 +49,7 @@ class NoBundle(UsageError):
     """The file is not a list of paths; the message has the cause."""
 
 
-def is_member(line: bytes) -> bool:
+def is_listed_path(line: bytes) -> bool:
     """Whether a parsed line is a path, rather than a comment or a blank line."""
     return line.startswith(b"/")
 
@@ -57,7 +57,7 @@ def is_member(line: bytes) -> bool:
 def read_if_bundle(path: bytes, wanted: bool | None) -> list[bytes] | None:
     """Like ``read_lines_if_bundle``, without comments and blank lines."""
     lines = read_lines_if_bundle(path, wanted)
-    return None if lines is None else list(filter(is_member, lines))
+    return None if lines is None else list(filter(is_listed_path, lines))
 
 
 def read_lines_if_bundle(path: bytes, wanted: bool | None) -> list[bytes] | None:

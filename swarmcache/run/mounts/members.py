@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cache, partial
 
-from swarmcache.engine.client.bundles import is_member
+from swarmcache.engine.client.bundles import is_listed_path
 from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run.logic.protocol import Input
 from swarmcache.run.mounts import read_only
@@ -40,7 +40,7 @@ def give_list(
     """
     own = _own_directory(link_directories, index)
     entry = read_only.entry_of(link_directories[0], index)
-    uncached = [line for line in dict.fromkeys(lines) if is_member(line) and line not in copies]
+    uncached = [line for line in dict.fromkeys(lines) if is_listed_path(line) and line not in copies]
     locate = partial(_locate_if_writable, cache(os.path.realpath))
     located = zip(uncached, side_by_side(locate, uncached), strict=True)
     writable = {line: found for line, found in located if found}

@@ -13,7 +13,7 @@ on_3 = pytest.mark.parametrize("nfs", ["3"], indirect=True)
 
 WAIT_FOR_HUNG = """
 import sys, time
-from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import BaseClient as Client
 
 with Client() as client:
     while True:

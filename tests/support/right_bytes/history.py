@@ -280,7 +280,7 @@ class History:
                 first.kill()
         self._finish_all()
 
-    def renew_namesakes(self):
+    def renew_sidecars(self):
         """A new ``x.data`` has no old ``x.index`` beside it."""
         data, index = (f"{os.path.dirname(self.slot)}/x.{each}" for each in ("data", "index"))
         for name in (data, index):
@@ -331,7 +331,7 @@ class History:
             self._finish(self._begin(user=user))
 
         actions = [self.edit, self.edit, self.change_ctimes, *2 * [self.outdate_suspect_copy]]
-        actions += [self.call, self.race, self.race, self.overtake, self.renew_namesakes]
+        actions += [self.call, self.race, self.race, self.overtake, self.renew_sidecars]
         actions += [self.rm, self.delete_copy, self.end_job, self.kill_daemon]
         actions += [self.work_on_full_disk]
         for action in self.rng.choices(actions, k=self.rng.randint(2, 4)):

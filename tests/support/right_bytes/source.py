@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 
 DIRECTORIES = ("a", "b", "b/c")
-# The first two are namesakes, which ``get`` renews together.
+# The first two are a file and its sidecar, which ``get`` renews together.
 FILES = ("x.data", "x.index", "y")
 SLOTS = tuple(f"{directory}/{file}" for directory in DIRECTORIES for file in FILES)
 # The target of all symbolic links. It is the same in each directory, and never changes.
