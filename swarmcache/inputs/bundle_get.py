@@ -13,7 +13,12 @@ import os
 from functools import partial
 
 from swarmcache.engine.client.answers import Answer, MountedAnswer
-from swarmcache.engine.client.bundles import NoBundle, is_listed_path, read_lines_if_bundle, write_result
+from swarmcache.engine.client.bundles import (
+    NoBundle,
+    is_listed_path,
+    read_lines_if_bundle,
+    write_result,
+)
 from swarmcache.engine.client.files.exchanges import reported
 from swarmcache.engine.client.files.source import lexists, real_path_of, requested_path
 from swarmcache.engine.client.local_socket import Connections, reason_of

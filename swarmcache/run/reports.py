@@ -61,8 +61,10 @@ def parts_of(data: bytes) -> list[bytes]:
     return [*(data[start : start + _PART_MAX_BYTES] for start in starts), b""]
 
 
-def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:
-    send(Problem(text, fatal, _cut(kind, _KIND_MAX_BYTES)))
+def send_problem(
+    text: str, *, fatal: bool = False, kind: str = "", locates_files: bool = False
+) -> None:
+    send(Problem(text, fatal, _cut(kind, _KIND_MAX_BYTES), locates_files))
 
 
 def first_that_fit(paths: Sequence[bytes], named_max: int = _NAMED_MAX) -> list[bytes]:

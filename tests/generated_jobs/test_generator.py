@@ -9,6 +9,7 @@ from tests.generated_jobs.generator import PAIRS, SEEDS_FOR_ALL_PAIRS, generate,
 from tests.generated_jobs.jobs import Step
 from tests.generated_jobs.shrinking import shrink
 
+
 def test_the_manual_lists_exactly_the_differences_that_the_test_allows():
     page = (REPOSITORY / "docs/reference/differences.md").read_text()
 
@@ -16,10 +17,12 @@ def test_the_manual_lists_exactly_the_differences_that_the_test_allows():
 
     assert sorted(rows) == sorted(ROWS)
 
+
 def test_consecutive_seeds_cover_every_ordered_pair_of_ways():
     seeds = range(12_345, 12_345 + SEEDS_FOR_ALL_PAIRS)
 
     assert set(map(pair_of, seeds)) == set(PAIRS)
+
 
 def test_a_seed_gives_one_job_which_starts_with_its_pair():
     for seed in range(40):
@@ -27,6 +30,7 @@ def test_a_seed_gives_one_job_which_starts_with_its_pair():
 
         assert job == generate(seed)
         assert tuple(way.kind for way in job.ways[:2]) == pair_of(seed)
+
 
 def test_most_jobs_end_by_reading_a_changed_file_from_a_repeated_request():
     def does_so(job):
@@ -38,6 +42,7 @@ def test_most_jobs_end_by_reading_a_changed_file_from_a_repeated_request():
         return is_repeated and is_changed and read == Step("read", last.place, change.name)
 
     assert sum(does_so(generate(seed)) for seed in range(100)) >= 90
+
 
 def test_a_failing_job_shrinks_to_the_steps_that_matter():
     job = generate(1)

@@ -350,7 +350,7 @@ def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> 
     why = f" ({former_error})" if former_error else ""
     caution = f" ({_TEMPORARY})" if places.is_temporary(os.fsdecode(top), os.environ) else ""
     for kind, what in _described(files):
-        send_problem(f"{what}; {where}{caution}{why}", kind=f"{kind} {where}")
+        send_problem(f"{what}; {where}{caution}{why}", kind=f"{kind} {where}", locates_files=True)
         caution = ""  # once is enough
 
 

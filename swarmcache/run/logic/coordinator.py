@@ -514,13 +514,13 @@ class Coordinator:
                 self._clean_up_ends_s, node.saving = now_s + STOP_MAX_S, message
             case messages.Unsaved():
                 self.lost_files = True
-                self._problems.add(node.name, message.text, "unsaved")
+                self._problems.add(node.name, message.text, "unsaved", locates_files=True)
             case messages.Undelivered():
                 self.undelivered = True
             case messages.Problem(fatal=True):
                 self._failed(node, message.text)
-            case messages.Problem():
-                self._problems.add(node.name, message.text, message.kind)
+            case messages.Problem(text, _, kind, locates_files):
+                self._problems.add(node.name, text, kind, locates_files=locates_files)
             case messages.Origins():
                 node.origins = message
             case messages.Totals():

@@ -1,7 +1,8 @@
 """Condenses the problems of a job's nodes into a few lines. Pure logic.
 
 Invariant: each kind of problem yields at most one line, however many nodes have it and however
-often, and there are at most ``LINES_MAX`` lines and a last one that says so.
+often. There are at most ``LINES_MAX`` lines and a last one that says so, apart from those that say
+where a job's files are: the user may have no other copy of these.
 """
 
 from __future__ import annotations
@@ -24,27 +25,33 @@ class Problems:
     def __init__(self) -> None:
         self._pending: dict[str, dict[str, str]] = {}  # by kind: the text of each node
         self._told: set[str] = set()
+        self._unlimited: set[str] = set()  # the kinds that say where files are
+        self._lines = 0  # of the other kinds
 
     @property
     def pending(self) -> bool:
         return bool(self._pending)
 
-    def add(self, node: str, text: str, kind: str = "") -> None:
+    def add(self, node: str, text: str, kind: str = "", *, locates_files: bool = False) -> None:
         """Note a node's problem, unless its kind has been printed already.
 
         Without a ``kind``, texts are of one kind if they differ in the node's name at most.
         """
         kind = kind or text.replace(node, "")
-        if kind not in self._told and len(self._told) <= LINES_MAX:
+        if locates_files:
+            self._unlimited.add(kind)
+        if kind not in self._told and (locates_files or self._lines <= LINES_MAX):
             self._pending.setdefault(kind, {}).setdefault(node, text)
 
     def take(self) -> list[str]:
         """A line for each new kind, with the text of the first node."""
         lines = []
         for kind, texts in self._pending.items():
-            if len(self._told) < LINES_MAX:
+            if kind not in self._unlimited:
+                self._lines += 1
+            if kind in self._unlimited or self._lines <= LINES_MAX:
                 lines.append(f"{_listed(texts)}: {texts[min(texts)]}")
-            elif len(self._told) == LINES_MAX:
+            elif self._lines == LINES_MAX + 1:
                 lines.append("there are more problems, which are not shown")
             self._told.add(kind)
         self._pending.clear()

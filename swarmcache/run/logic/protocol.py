@@ -572,11 +572,13 @@ class Problem(Message):
     """A problem to report. After a ``fatal`` one the node has no daemon.
 
     Of all problems of one ``kind``, only one is shown. By default the text is the kind.
+    ``locates_files``: it says where a job's files are, so no limit of lines may hide it.
     """
 
     text: str
     fatal: bool = False
     kind: str = ""
+    locates_files: bool = False
 
 
 class Totals(Message):

@@ -40,7 +40,9 @@ def give_list(
     """
     own = _own_directory(link_directories, index)
     entry = read_only.entry_of(link_directories[0], index)
-    uncached = [line for line in dict.fromkeys(lines) if is_listed_path(line) and line not in copies]
+    uncached = [
+        line for line in dict.fromkeys(lines) if is_listed_path(line) and line not in copies
+    ]
     locate = partial(_locate_if_writable, cache(os.path.realpath))
     located = zip(uncached, side_by_side(locate, uncached), strict=True)
     writable = {line: found for line, found in located if found}

@@ -187,7 +187,8 @@ def announce(directories: Iterable[bytes]) -> None:
         send_problem(
             f"what killed jobs had written into their inputs is on this node, in {listed(named)}:"
             " take what you need, since it is removed after cache.max_age"
-            + (f" ('swarmcache ls' shows {others:,} more, which stay for now)" if others else "")
+            + (f" ('swarmcache ls' shows {others:,} more, which stay for now)" if others else ""),
+            locates_files=True,
         )
 
 

@@ -313,6 +313,19 @@ def test_a_kind_of_problem_is_told_once_and_the_lines_are_limited():
     assert (len(shown), last) == (LINES_MAX - 1, "there are more problems, which are not shown")
 
 
+def test_the_limit_of_lines_never_hides_where_files_are():
+    problems = Problems()
+    for number in range(2 * LINES_MAX):
+        problems.add("node1", f"problem {number}")
+    assert len(problems.take()) == LINES_MAX + 1
+
+    problems.add("node1", "one more problem")
+    for node in ("node1", "node2"):
+        problems.add(node, "saved in /results", locates_files=True)
+
+    assert problems.take() == ["node1, node2: saved in /results"]
+
+
 def test_an_exception_in_a_daemon_is_forwarded_once_with_its_cause(capfd):
     log = logging.Logger("daemon")
     log.addHandler(Forwarder())

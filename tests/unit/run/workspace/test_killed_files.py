@@ -171,7 +171,12 @@ def test_results_in_an_unpacked_archive_stay(view, tmp_path):
 
 def test_only_a_directory_that_was_named_may_expire(tmp_path, monkeypatch):
     messages = []
-    monkeypatch.setattr(killed_files, "send_problem", messages.append)
+
+    def send_problem(text, *, locates_files):
+        assert locates_files
+        messages.append(text)
+
+    monkeypatch.setattr(killed_files, "send_problem", send_problem)
     directories = [tmp_path / f"swarmcache-killed-{number}-ab" for number in range(6)]
     for directory in directories:
         directory.mkdir()
