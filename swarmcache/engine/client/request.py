@@ -99,10 +99,12 @@ class Request:
         """
         return None if self.end_s is None else self.end_s - self.spare_s - time.monotonic()
 
-    def exchanges(self, *, streamed: bool = False) -> Exchanges:
+    def exchanges(
+        self, trees: Mapping[bytes, bytes] | None = None, *, streamed: bool = False
+    ) -> Exchanges:
         """Prepare the conversations with the daemon that request each path as a file."""
         hold = None if streamed else self.hold
-        arguments = (self.connections, self.paths, self.left_s(), self.on_progress)
+        arguments = (self.connections, self.paths, self.left_s(), self.on_progress, trees)
         return Exchanges(*arguments, streamed=streamed, hold=hold, began_ns=self.began_ns)
 
 
@@ -219,9 +221,9 @@ def holding(request: Request, stage: Stage) -> Iterator[Answer]:
         yield from stage(held)
 
 
-def get_files(request: Request) -> Iterator[Answer]:
-    """Request each path as a file."""
-    return in_time(request, lambda each: each.exchanges().run())
+def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:
+    """Request each path as a file. ``trees``: see ``BaseClient.get_all``."""
+    return in_time(request, lambda each: each.exchanges(trees).run())
 
 
 def in_time(request: Request, stage: Stage) -> Iterator[Answer]:
