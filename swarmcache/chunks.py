@@ -290,7 +290,6 @@ def chunk_digests(chunk_size_bytes: int, data: memoryview) -> bytes:
 
 
 def split_digests(digests: bytes) -> tuple[Digest, ...]:
-    """The digests in a concatenation of them."""
     starts = range(0, len(digests), DIGEST_BYTES)
     return tuple([Digest(digests[at : at + DIGEST_BYTES]) for at in starts])
 
@@ -306,7 +305,6 @@ def range_mask(first: int, count: int) -> int:
 
 
 def mask_of(chunks: Iterable[int]) -> int:
-    """The bit mask of the given chunks."""
     mask = 0
     for chunk in chunks:
         mask |= 1 << chunk

@@ -41,6 +41,7 @@ from swarmcache.engine.wire.snapshot import (
 )
 from swarmcache.errors import SourceChanged
 from swarmcache.system.files.attributes import rights_of
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.server_stat import refresh_attributes
 from swarmcache.system.files.stale_names import StaleNames
 from swarmcache.values.batches import batches
@@ -220,7 +221,7 @@ class _Scanner:
                 raise
             self._add_original(name, error)
             return
-        try:
+        with closing_fd(fd):
             if name:
                 mode, group, _ = rights_of(status.st_mode, status.st_gid, fd)
                 entry = Entry(name, Kind.DIRECTORY, mtime_ns=_mtime_ns(status), source=source)
@@ -228,8 +229,6 @@ class _Scanner:
                 self.records.add(replace(entry, mode=mode, group=group, is_own_directory=is_own))
             self._directories.append((path, _marks(status)))
             stale, current = self._read(region, name + b"/" if name else b"", fd, status.st_dev)
-        finally:
-            os.close(fd)
 
         for names, refreshed in ((stale, False), (current, True)):
             for batch in self._workers.batches(names, self._names_per_task):

@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.directories.client.root import Root
-from swarmcache.directories.workers.operations import FILE, StatusFields
+from swarmcache.directories.workers.operations import FILE, Marks, StatusFields
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.snapshot import (
     ENTRY_PATH_MAX_BYTES,
@@ -33,10 +33,6 @@ from swarmcache.system import open_files
 from swarmcache.system.files.attributes import known_group, may_hide_acl, rights_of
 from swarmcache.system.logic.copy_modes import NO_ID, Rights, is_owners_program, source_mode
 
-_READABLE_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
-
-Marks = tuple[int, int, int, int]  # as ``Entry.marks``
-
 FILE_KEY_BYTES = 16
 ENTRIES_PER_STEP = 4096
 
@@ -44,9 +40,8 @@ Examined = tuple[bytes, StatusFields]  # with the name in the tree
 
 _UNIQUE = bytes(FILE_KEY_BYTES)  # the hard link key of an entry that has no other name
 _ARRAY = b"\xdd"  # in MessagePack, followed by a length of four bytes
-
+_READABLE_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
 _READABLE_BY_ALL = 0o444
-
 _TIME_END_NS = 2**63
 _TOO_DEEP = f"it is nested too deeply: a path in it has more than {ENTRY_PATH_MAX_BYTES:,} bytes"
 _encode = msgspec.msgpack.Encoder().encode
@@ -84,7 +79,7 @@ class ScannedFiles:
 
     def needs_no_call(self, status: Status) -> bool:
         """Whether ``add`` neither waits nor fails."""
-        plain = stat.S_ISREG(status.st_mode) and abs(status.st_mtime_ns) < 2**63
+        plain = stat.S_ISREG(status.st_mode) and abs(status.st_mtime_ns) < _TIME_END_NS
         mode_tells_all = self._mode_grants_reading(status) and not may_hide_acl(status.st_mode)
         return plain and not self._task.careful and mode_tells_all
 
@@ -96,7 +91,7 @@ class ScannedFiles:
                 os.read(fd, 1)
             finally:
                 open_files.close(fd)
-        if abs(status.st_mtime_ns) >= 2**63:
+        if abs(status.st_mtime_ns) >= _TIME_END_NS:
             raise OSError(0, "its modification time is out of range")
 
         rights = self._rights(source or name, status).for_reader(self._uid, status.st_uid)

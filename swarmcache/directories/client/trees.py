@@ -16,6 +16,7 @@ from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import UNREADABLE, EntryUnreadable, Scan
 from swarmcache.engine.wire.snapshot import Entry
 from swarmcache.errors import SourceChanged, SourceFailed
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.server_stat import matches
 
 
@@ -90,10 +91,7 @@ class FileTree:
 
     def cause_of_failure(self, entry: Entry, name: bytes) -> type[SourceChanged | SourceFailed]:
         try:
-            fd = os.open(name, FILE)
-            try:
+            with closing_fd(os.open(name, FILE)) as fd:
                 return SourceFailed if matches(entry.marks, os.fstat(fd)) else SourceChanged
-            finally:
-                os.close(fd)
         except OSError as error:
             return EntryUnreadable if error.errno in UNREADABLE else SourceChanged

@@ -293,7 +293,6 @@ class RequestDriver:
         return ev.ScanRightGranted(answer.tracker)
 
     async def _scan(self, effect: ev.ScanSource) -> ev.SnapshotFound:
-        """Have the client scan the source directory."""
         began_s, client = now_s(), self._client
         task = Scan(
             client.next_task(),

@@ -18,7 +18,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.channel import ClientChannel
 from swarmcache.directories.daemon.donors import Donors
 from swarmcache.directories.daemon.pack_memory import PackMemory
-from swarmcache.directories.daemon.packs import Delivery, FragmentsRead, PackTransfers, Received
+from swarmcache.directories.daemon.packs import Delivery, FragmentsRead, PackTransfers
 from swarmcache.directories.logic.events import FillGroup, GroupEnded, GroupsFound, SegmentFilled
 from swarmcache.directories.logic.pack_groups import pack_group, reads_of, segment_of_read
 from swarmcache.directories.logic.subpacks import Division
@@ -159,7 +159,8 @@ class Divider:
         for node in await self.donors.responding(nodes, [divisions[i].rest for i in lacking]):
             rests = {i: divisions[i].rest for i in lacking if divisions[i].rest.pack_bytes}
             masks = await self.donors.ask(node, self.source, rests) if rests else {}
-            divisions |= await self.in_thread(_with_offers, divisions, masks)
+            offered = ((index, divisions[index].with_offer(mask)) for index, mask in masks.items())
+            divisions |= await self.in_thread(dict, offered)
         return held
 
     def _id_of(self, pack: Segment) -> VersionId:
@@ -185,12 +186,6 @@ def _divide(
         if on_node or len(lacking) < whole.pack_files:
             partly_here.add(index)
     return divisions, partly_here
-
-
-def _with_offers(
-    divisions: Mapping[int, Division], masks: Mapping[int, int]
-) -> dict[int, Division]:
-    return {index: divisions[index].with_offer(mask) for index, mask in masks.items()}
 
 
 @dataclass
@@ -284,15 +279,18 @@ class Filler:
 
         async def unpack(delivery: Delivery) -> list[VersionId]:
             packs = [
-                _pack_at(members[member], offset, delivery.received[member])
-                for member, offset in delivery.offsets.items()
+                PackAt(
+                    members[i].segment, members[i].files, offset, delivery.received[i].pack.digest
+                )
+                for i, offset in delivery.offsets.items()
             ]
             async with self._unpacking_lock(packs[0].files):
                 served: list[VersionId] = await self.in_thread(
                     self.build.unpack_all, delivery.data, packs
                 )
             for member, received in delivery.received.items():
-                on_filled(_filled(numbers[member], received))
+                sources = (received.from_peers_bytes, received.from_file_server_bytes)
+                on_filled(SegmentFilled(numbers[member], *sources, received.reused_bytes))
             return served
 
         reader = None if self.channel is None else read
@@ -333,13 +331,3 @@ class Filler:
             read_rest = await self.channel.read_pack(rest, lease_id)
             await self.in_thread(lambda: assembly.complete(read_rest()))
         return lambda: assembly.data, rest.pack_bytes
-
-
-def _pack_at(wanted: _WantedPack, offset: int, received: Received) -> PackAt:
-    return PackAt(wanted.segment, wanted.files, offset, received.pack.digest)
-
-
-def _filled(index: int, received: Received) -> SegmentFilled:
-    return SegmentFilled(
-        index, received.from_peers_bytes, received.from_file_server_bytes, received.reused_bytes
-    )

@@ -72,7 +72,7 @@ class PackMemory:
     def hold(self, version_id: VersionId) -> None:
         """Keep a pack, which may arrive later, until ``release``."""
         self._holds[version_id] += 1
-        self._end_recent(version_id)
+        self._recent.pop(version_id, None)
 
     def release(self, version_id: VersionId) -> None:
         self._holds[version_id] -= 1
@@ -90,7 +90,7 @@ class PackMemory:
 
         A recent pack also leaves the memory.
         """
-        if self._end_recent(version_id):
+        if self._recent.pop(version_id, None) is not None:
             self._total_bytes -= len(self._packs.pop(version_id).data)
         if not self.is_on_this_node(version_id):
             self._submit(ReplicaDropped(version_id))
@@ -99,10 +99,6 @@ class PackMemory:
         """Keep only the packs that requests hold."""
         for version_id in list(self._recent):
             self.dropped(version_id)
-
-    def _end_recent(self, version_id: VersionId) -> bool:
-        """Take a pack off the list of recent ones; return whether it was on it."""
-        return self._recent.pop(version_id, None) is not None
 
     def _let_age(self, version_id: VersionId) -> None:
         """Make a pack recent, unless it is held or has not arrived."""

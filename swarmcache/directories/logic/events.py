@@ -156,11 +156,7 @@ RequestEvent = (
     | SnapshotLoaded
     | CheckAdvanced
     | PermitSettled
-    | Planned
-    | GroupsFound
-    | GroupEnded
-    | SegmentFilled
-    | LargeFilesCached
+    | BuildEvent
     | OperationFailed
     | Released
     | TimePassed

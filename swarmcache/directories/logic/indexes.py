@@ -42,7 +42,6 @@ class PathIndex(Generic[Item]):
         return list(self._within.get(path, ()))
 
     def overlapping(self, path: bytes) -> list[Item]:
-        """The items above, at or below a path."""
         return self.covering(parent_of(path))[::-1] + self.within(path)
 
 

@@ -183,7 +183,6 @@ class DirectoryRequest:
         return None if at_s == math.inf else at_s
 
     def check(self) -> None:
-        """Assert the invariants."""
         if self.phase in _BUILDING:
             assert self._scanned is not None, "building without a snapshot"
         if self.phase is Phase.FILLING:

@@ -23,6 +23,7 @@ from swarmcache.engine.layout.object_files import VERSION_ID_NAME, ObjectFiles
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.errors import LocalError
 from swarmcache.system.files.attributes import birth_of
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, Stamp
 from swarmcache.system.linux import O_PATH
 from swarmcache.values.ids import VersionId
@@ -70,11 +71,8 @@ class RecordReader:
 
         It is sticky until it gets its original's mode, and recorded from then on.
         """
-        fd = os.open(directory, O_PATH | os.O_NOFOLLOW)
-        try:
+        with closing_fd(os.open(directory, O_PATH | os.O_NOFOLLOW)) as fd:
             return bool(os.fstat(fd).st_mode & stat.S_ISVTX) or birth_of(fd) in self._births
-        finally:
-            os.close(fd)
 
     @cached_property
     def _births(self) -> set[int]:

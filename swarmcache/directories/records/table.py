@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -20,6 +20,7 @@ from swarmcache.directories.records.record import CachedDirectory, Listing, Reco
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import Kind
 from swarmcache.system import clock
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import (
     Durability,
     Stamp,
@@ -233,10 +234,8 @@ class RecordFiles:
 
     def save_digests(self, record: Record, index: int, digests: bytes) -> None:
         """Fill in the digests of a segment. They are synced with the files of the copy."""
-        with disk_errors("write the digests of small files"), ExitStack() as stack:
-            fd = self._open(
-                stack, f"{DIRECTORY}/{record.snapshot_name}", os.O_WRONLY | os.O_CLOEXEC
-            )
+        path = f"{DIRECTORY}/{record.snapshot_name}"
+        with disk_errors("write the digests of small files"), self._open(path, os.O_WRONLY) as fd:
             write_all(fd, digests, record.digest_extents[index][0])
 
     def remove(self, *names: str) -> None:
@@ -245,17 +244,16 @@ class RecordFiles:
                 unlink_if_there(f"{DIRECTORY}/{name}", self._fd)
 
     def _names(self) -> list[str]:
-        with suppress(FileNotFoundError), ExitStack() as stack:
-            return os.listdir(self._open(stack, DIRECTORY, os.O_RDONLY))
+        with suppress(FileNotFoundError), self._open(DIRECTORY) as fd:
+            return os.listdir(fd)
         return []
 
     def _read(self, name: str, offset_bytes: int = 0, size_bytes: int | None = None) -> bytes:
         """Read a file or a range of it; empty if the file is missing."""
-        with disk_errors(f"read {name}"), suppress(FileNotFoundError), ExitStack() as stack:
-            fd = self._open(stack, f"{DIRECTORY}/{name}", os.O_RDONLY)
-            return os.pread(
-                fd, os.fstat(fd).st_size if size_bytes is None else size_bytes, offset_bytes
-            )
+        path = f"{DIRECTORY}/{name}"
+        with disk_errors(f"read {name}"), suppress(FileNotFoundError), self._open(path) as fd:
+            size_bytes = os.fstat(fd).st_size if size_bytes is None else size_bytes
+            return os.pread(fd, size_bytes, offset_bytes)
         return b""
 
     def _write(self, name: str, data: bytes) -> None:
@@ -265,16 +263,14 @@ class RecordFiles:
                 os.mkdir(DIRECTORY, 0o700, dir_fd=self._fd)
             path = f"{DIRECTORY}/{name}"
             stack.callback(unlink_if_there, f"{path}.new", self._fd)
-            fd = self._open(stack, f"{path}.new", _MAKE)
+            fd = stack.enter_context(self._open(f"{path}.new", _MAKE))
             write_all(fd, data, 0)
             self._durability.sync(fd)
             os.rename(f"{path}.new", path, src_dir_fd=self._fd, dst_dir_fd=self._fd)
-            self._durability.sync(self._open(stack, DIRECTORY, os.O_RDONLY))
+            self._durability.sync(stack.enter_context(self._open(DIRECTORY)))
 
-    def _open(self, stack: ExitStack, path: str, flags: int) -> int:
-        fd = os.open(path, flags, 0o600, dir_fd=self._fd)
-        stack.callback(os.close, fd)
-        return fd
+    def _open(self, path: str, flags: int = os.O_RDONLY) -> AbstractContextManager[int]:
+        return closing_fd(os.open(path, flags, 0o600, dir_fd=self._fd))
 
 
 def _snapshot_in(data: bytes, record: Record) -> bytes | None:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from enum import Enum, auto
 
 from swarmcache.directories.logic.layout import LMDB_LOCK, is_library_lock
 from swarmcache.directories.records.given import GIVEN_PREFIX, read_given
 from swarmcache.system.confined import UNREACHABLE, open_within, status_within
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 from swarmcache.system.linux import O_PATH
 from swarmcache.values.locations import EXTRACTIONS_ROOT, KILLED_PREFIX, LINK_MTIME_NS, VIEW_PREFIX
@@ -29,7 +30,7 @@ class Role(Enum):
     """What an entry of a view is."""
 
     WRITTEN = auto()  # the job's, or a directory that cannot be examined
-    RECORD = auto()  # of what was given; it goes last, so that an interrupted removal can resume
+    RECORD = auto()  # a file of the ledger; it goes last, so that an interrupted removal can resume
     DIRECTORY = auto()
     DISPOSABLE = auto()
 
@@ -45,6 +46,34 @@ def is_disposable(name: bytes) -> bool:
     return name in (b"__pycache__", LMDB_LOCK)
 
 
+def keep_written(
+    view_fd: int,
+    uid: int,
+    remove_unwritten: Callable[[dict[bytes, Role]], object],
+    rename_view: Callable[[], object],
+    on_progress: Callable[[], None],
+) -> bool:
+    """Reduce a view to what its job has written, and rename it. Raises OSError.
+
+    Returns False, and removes nothing, if the job has written nothing. ``remove_unwritten`` gets
+    the result of ``roles_in``, and must leave the ledger.
+    """
+    roles = {}
+    for path, role in roles_in(view_fd, uid):
+        on_progress()
+        roles[path] = role
+    if Role.WRITTEN not in roles.values():
+        return False
+
+    remove_unwritten(roles)
+    rename_view()
+    for name, role in roles.items():
+        if role is Role.RECORD:
+            with suppress(OSError):
+                os.unlink(name, dir_fd=view_fd)
+    return True
+
+
 def roles_in(view_fd: int, uid: int) -> Iterator[tuple[bytes, Role]]:
     """Yield each entry of a user's view with its relative path, parents first. Raises OSError."""
     ledger = read_given(view_fd, with_draft=True)
@@ -55,7 +84,7 @@ def roles_in(view_fd: int, uid: int) -> Iterator[tuple[bytes, Role]]:
         name = os.path.basename(path)
         if stat.S_ISDIR(status.st_mode):
             return Role.DIRECTORY
-        if path.startswith(GIVEN_PREFIX):
+        if path == name and name.startswith(GIVEN_PREFIX):
             return Role.RECORD
         is_given = (name, status.st_ino, status.st_size, status.st_mtime_ns) in given
         is_daemons = status.st_uid == os.geteuid() != uid
@@ -89,13 +118,11 @@ def _may_be_result(name: bytes, status: os.stat_result) -> bool:
 
 def _statuses_in(directory: bytes, view_fd: int) -> dict[bytes, os.stat_result]:
     """The entries of a directory, which is opened to its owner if the job has closed it."""
-    with ExitStack() as stack:
-        path_fd = open_within(directory, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, view_fd)
-        stack.callback(os.close, path_fd)
+    flags = O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+    with closing_fd(open_within(directory, flags, view_fd)) as path_fd:
         status = os.fstat(path_fd)
         if status.st_uid == os.geteuid() != 0 and ~status.st_mode & stat.S_IRWXU:
             os.chmod(f"/proc/self/fd/{path_fd}", status.st_mode | stat.S_IRWXU)
 
-        fd = open_within(b".", OPEN_DIRECTORY, path_fd)
-        stack.callback(os.close, fd)
-        return {name: status_within(name, fd) for name in map(os.fsencode, os.listdir(fd))}
+        with closing_fd(open_within(b".", OPEN_DIRECTORY, path_fd)) as fd:
+            return {name: status_within(name, fd) for name in map(os.fsencode, os.listdir(fd))}

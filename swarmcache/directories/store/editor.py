@@ -107,7 +107,6 @@ class TreeEditor:
         )
 
     def is_link(self, files: UserFiles, path: bytes) -> bool:
-        """Whether the user's file at a path is a link to a replica."""
         return self.replica_at(path, files.status(path)) is not None
 
     def twin_at(self, user: User, path: bytes, status: os.stat_result | None) -> VersionId | None:
@@ -135,9 +134,7 @@ class TreeEditor:
     def _removing_twins(self, files: UserFiles, paths: Iterable[bytes]) -> Iterator[None]:
         """Let the block replace or remove paths that may be further names of replicas."""
         found = {self.twin_at(files.user, path, files.status(path)) for path in paths}
-        with self._replicas.lock, ExitStack() as stack:
-            for version_id in sorted(filter(None, found)):
-                stack.enter_context(self.links.restamping(version_id))
+        with self._replicas.lock, self.links.restamping_all(sorted(filter(None, found))):
             yield
 
     def remove_twin(self, files: UserFiles, path: bytes) -> None:
@@ -445,29 +442,11 @@ class TreeEditor:
         ``stays`` names the exceptions, which must include the links to replicas. ``take`` is
         offered each directory first, and returns whether it has taken it whole.
         """
-        directories: list[bytes] = []
-
-        def remove(path: bytes, directory: bool) -> None:
-            if stays is not None and stays(path):
-                return
-            if directory:
-                directories.append(path)
-            elif stays is None:
-                self._discard(files, path)
-            else:
-                files.unlink(path)
-
-        def descend(path: bytes) -> bool:
-            return take is None or not take(path)
-
-        top_is_directory = is_directory(files.status(top))
-        if top_is_directory and not descend(top):
-            return
-        remove(top, top_is_directory)
-        for found in files.walk(top, descend):
-            remove(*found)
-        for path in reversed(directories):
-            files.rmdir(path)
+        unlink = partial(self._discard, files) if stays is None else files.unlink
+        for _ in files.removing(
+            top, unlink, stays or (lambda _: False), lambda path: not (take and take(path))
+        ):
+            pass
 
     def erase_rescued(
         self, files: UserFiles, root: bytes, kept_roots: Sequence[bytes] = ()

@@ -313,7 +313,6 @@ def mark_of(base: bytes, status: os.stat_result) -> int:
 
 
 def _is_named(record: Record, user: User, name: bytes) -> bool:
-    """Whether a record is the user's extraction with this name."""
     return record.scope is Scope.EXTRACTION and (record.user, record.archive) == (user, name)
 
 

@@ -26,7 +26,6 @@ Digests = dict[bytes, bytes]  # by name
 
 
 def digests_in(data: memoryview, files: Iterable[PackedFile]) -> list[bytes]:
-    """The digest of each of these files in a buffer."""
     return [
         blake3(data[offset : offset + entry.size_bytes]).digest(FILE_DIGEST_BYTES)
         for offset, entry in files

@@ -47,7 +47,7 @@ class Bin:
         self.left = Size(record.stored_bytes, record.inodes)
         self.files = UserFiles(replicas.root, replicas.tree, record.user)
         self.exists = bool(record.created_s)
-        self._removals: Iterator[Size] | None = None  # where the last removal stopped
+        self._removals: Iterator[bool] | None = None  # where the last removal stopped
         self._records = records
         self._refused = False
 
@@ -68,36 +68,24 @@ class Bin:
 
     def remove_entries(self, count: int) -> int:
         """Remove up to ``count`` entries, and return how many there were. Raises LocalError."""
-        removals = self._removals or self._remove_all()
+        removals = self._removals or self.files.removing(self.record.root, self._unlink)
         self._removals = None  # after an error, the next call starts a new walk
 
         removed = 0
         with disk_errors(f"remove {os.fsdecode(self.record.root)}"), self.files:
-            for freed in islice(removals, count):
-                self.left -= freed
+            for was_directory in islice(removals, count):
+                self.left -= Size(inodes=int(was_directory))
                 removed += 1
 
         if removed == count:
             self._removals = removals
         return removed
 
-    def _remove_all(self) -> Iterator[Size]:
-        """Remove the entries one by one, and yield what each has freed. Raises OSError."""
-        directories = [self.record.root]
-        for path, is_directory in self.files.walk(self.record.root, lambda _: True):
-            if is_directory:
-                directories.append(path)
-                continue
-
-            status = self.files.status(path)
-            if status is not None:
-                self.files.unlink(path)
-                freed_bytes = 512 * status.st_blocks if status.st_nlink == 1 else 0
-                yield Size(freed_bytes, inodes=1)
-
-        for path in reversed(directories):
-            is_removed = self.files.rmdir(path)
-            yield Size(inodes=int(is_removed))
+    def _unlink(self, path: bytes) -> None:
+        if (status := self.files.status(path)) is not None:
+            self.files.unlink(path)
+            freed_bytes = 512 * status.st_blocks if status.st_nlink == 1 else 0
+            self.left -= Size(freed_bytes, inodes=1)
 
 
 class Trash:
@@ -131,10 +119,7 @@ class Trash:
 
     def bins(self, user: str = "") -> list[Bin]:
         """The bins, oldest first."""
-        bins = list(self._bins)
-        if not user:
-            return bins
-        return [trash_bin for trash_bin in bins if trash_bin.record.user.name == user]
+        return [each for each in list(self._bins) if user in ("", each.record.user.name)]
 
     def amount(self, measure: Measure, user: str = "") -> int:
         """How much the removal of all bins would free."""

@@ -31,6 +31,7 @@ from swarmcache.engine.wire.snapshot import Entry, PackedFile
 from swarmcache.system import procfs
 from swarmcache.system.confined import UNREACHABLE, link_descriptor, open_within, status_within
 from swarmcache.system.files.attributes import birth_of, own_account, set_attributes
+from swarmcache.system.files.descriptors import Ignoring, closing_fd
 from swarmcache.system.files.disk_calls import (
     OPEN_DIRECTORY,
     exchange,
@@ -156,12 +157,12 @@ class UserFiles:
 
     def birth(self, directory: bytes) -> int:
         """``birth_of`` a directory; 0 if there is none."""
-        with _Ignoring(*UNREACHABLE):
+        with Ignoring(*UNREACHABLE):
             return birth_of(self.directory(directory))
         return 0
 
     def link_text(self, path: bytes) -> bytes | None:
-        with _Ignoring(errno.EINVAL, *UNREACHABLE):
+        with Ignoring(errno.EINVAL, *UNREACHABLE):
             name, parent_fd = self._locate(path)
             return os.readlink(name, dir_fd=parent_fd)
         return None
@@ -170,18 +171,15 @@ class UserFiles:
     def opened(self, path: bytes) -> Iterator[int]:
         """Open a regular file for reading."""
         name, parent_fd = self._locate(path)
-        fd = open_within(name, FILE, parent_fd)
-        try:
+        with closing_fd(open_within(name, FILE, parent_fd)) as fd:
             if not stat.S_ISREG(os.fstat(fd).st_mode):
                 raise FileNotFoundError(errno.ENOENT, "not a regular file")
             yield fd
-        finally:
-            os.close(fd)
 
     def read(self, path: bytes, size_bytes: int) -> bytes | None:
         """The start of a regular file; None if there is none or the disk cannot read it."""
         with (
-            _Ignoring(errno.EIO, errno.ENXIO, errno.EAGAIN, *UNREACHABLE),
+            Ignoring(errno.EIO, errno.ENXIO, errno.EAGAIN, *UNREACHABLE),
             self.opened(path) as fd,
         ):
             return os.pread(fd, size_bytes, 0)
@@ -198,7 +196,7 @@ class UserFiles:
         """Read entries below a directory to their offsets; False if one is missing or too short."""
         items = [(entry.name, offset, entry.size_bytes) for offset, entry in files]
         were_read = [False] * len(files)
-        with _Ignoring(*UNREACHABLE):
+        with Ignoring(*UNREACHABLE):
             directory_fd = self.directory(top)
             _read_ahead(directory_fd, items)
             slices = file_workers().run(read_copies, directory_fd, items, buffer=buffer)
@@ -233,7 +231,7 @@ class UserFiles:
     def names(self, directory: bytes) -> set[bytes]:
         """The names in a directory; none if ``walk`` would not enter it."""
         self.make_removable(directory)
-        with _Ignoring(*UNREACHABLE):
+        with Ignoring(*UNREACHABLE):
             fd = self.directory(directory)
             if self._tree.is_for(self.user, fd) and (names := os.listdir(fd)):
                 # Encode all names in one call.
@@ -247,7 +245,7 @@ class UserFiles:
             directory = pending.pop()
             found: list[tuple[bytes, bool]] = []
             self.make_removable(directory)
-            with _Ignoring(*UNREACHABLE):
+            with Ignoring(*UNREACHABLE):
                 fd = self.directory(directory)
                 if self._tree.is_for(self.user, fd):
                     with os.scandir(fd) as entries:
@@ -302,13 +300,10 @@ class UserFiles:
     ) -> Iterator[str]:
         """A complete file under a scratch name, for ``rename``. ``fill`` writes its content."""
         with self._scratch() as scratch:
-            fd = os.open(scratch, _CREATE, 0o400, dir_fd=self._root.partial_fd)
-            try:
+            with closing_fd(os.open(scratch, _CREATE, 0o400, dir_fd=self._root.partial_fd)) as fd:
                 fill(fd)
                 os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
                 set_attributes(fd, attributes)
-            finally:
-                os.close(fd)
             yield scratch
 
     @contextmanager
@@ -355,27 +350,46 @@ class UserFiles:
         """Swap what is at two paths."""
         self.make_removable(second)  # its ".." changes
         name, parent_fd = self._locate(first)
-        first_fd = open_within(b".", OPEN_DIRECTORY, parent_fd)
-        try:
+        with closing_fd(open_within(b".", OPEN_DIRECTORY, parent_fd)) as first_fd, self:
             exchange((name, first_fd), self._locate(second, make=True))
-        finally:
-            os.close(first_fd)
-            self._close()
 
     def move(self, path: bytes, to: bytes) -> bool:
         """Rename an entry; False if that is not possible, or needs room on a full disk."""
         self.make_removable(path)  # its ".." changes
-        with _Ignoring(errno.ENOSPC, errno.EDQUOT, errno.EMLINK, *_NOT_REMOVED):
+        with Ignoring(errno.ENOSPC, errno.EDQUOT, errno.EMLINK, *_NOT_REMOVED):
             name, parent_fd = self._locate(path)
-            from_fd = open_within(b".", OPEN_DIRECTORY, parent_fd)
-            try:
+            with closing_fd(open_within(b".", OPEN_DIRECTORY, parent_fd)) as from_fd, self:
                 new_name, to_fd = self._locate(to, make=True)
                 os.rename(name, new_name, src_dir_fd=from_fd, dst_dir_fd=to_fd)
                 return True
-            finally:
-                os.close(from_fd)
-                self._close()
         return False
+
+    def removing(
+        self,
+        top: bytes,
+        unlink: Callable[[bytes], object],
+        stays: Callable[[bytes], bool] = lambda _: False,
+        descend: Callable[[bytes], bool] = lambda _: True,
+    ) -> Iterator[bool]:
+        """Remove a file or a tree step by step. Each step yields whether it removed a directory.
+
+        ``unlink`` removes one file or link, with whatever bookkeeping the caller needs. A directory
+        that ``stays`` is still entered, unless ``descend`` refuses it.
+        """
+        top_is_directory = is_directory(self.status(top))
+        if top_is_directory and not descend(top):
+            return
+
+        directories = []
+        for path, is_a_directory in chain([(top, top_is_directory)], self.walk(top, descend)):
+            if stays(path):
+                yield False
+            elif is_a_directory:
+                directories.append(path)
+            else:
+                unlink(path)
+                yield False
+        yield from map(self.rmdir, reversed(directories))
 
     def unlink(self, path: bytes) -> bool:
         """Remove anything but a directory; whether it was removed."""
@@ -445,30 +459,14 @@ def is_directory(status: os.stat_result | None) -> bool:
     return status is not None and stat.S_ISDIR(status.st_mode)
 
 
-class _Ignoring:
-    """``contextlib.suppress`` for error numbers."""
-
-    def __init__(self, *codes: int) -> None:
-        self._codes = codes
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: object, traceback: object) -> bool:
-        return isinstance(error, OSError) and error.errno in self._codes
-
-
 def _read_ahead(directory_fd: int, files: list[tuple[bytes, int, int]]) -> None:
     """``read_ahead`` for the items of ``read_copies``, in a file worker if they are up."""
 
     @contextmanager
     def opened(file: tuple[bytes, int, int]) -> Iterator[Extent]:
         path, _, size_bytes = file
-        fd = open_within(path, FILE, directory_fd)
-        try:
+        with closing_fd(open_within(path, FILE, directory_fd)) as fd:
             yield fd, 0, size_bytes
-        finally:
-            os.close(fd)
 
     def request_all(step_bytes: int) -> None:
         list(file_workers().run(request_copies, directory_fd, files, step_bytes))

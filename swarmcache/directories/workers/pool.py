@@ -209,7 +209,6 @@ class _Lanes:
         return outcome
 
     def close(self) -> None:
-        """End the workers."""
         with self._lock:
             self.closed.set()
             while self._idle:

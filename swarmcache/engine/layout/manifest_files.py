@@ -75,7 +75,6 @@ def decode_manifest(data: bytes) -> tuple[FileVersion, Manifest] | None:
 
 
 def manifest_size_bytes(version: FileVersion, layout: ChunkLayout) -> int:
-    """Length of the manifest."""
     header = _HEADER.size + len(version.path) + len(os.fsencode(version.origin)) + DIGEST_BYTES
     return header + (layout.chunk_count + 1) * DIGEST_BYTES
 
@@ -86,7 +85,6 @@ def is_packed(version: FileVersion, layout: ChunkLayout) -> bool:
 
 
 def encode_pack(manifests: Sequence[tuple[VersionId, bytes]]) -> bytes:
-    """Encode a pack from (version id, encoded manifest) pairs."""
     lengths = struct.pack(f"<{len(manifests)}I", *[len(data) for _, data in manifests])
     ids = [version_id for version_id, _ in manifests]
     texts = [data for _, data in manifests]

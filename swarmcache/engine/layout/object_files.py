@@ -20,6 +20,7 @@ from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
 from swarmcache.engine.layout.manifest_files import SUFFIX, decode_manifest, manifest_in
 from swarmcache.errors import LocalError
 from swarmcache.system.files.attributes import own_account, set_attributes
+from swarmcache.system.files.descriptors import Ignoring, closing_fd
 from swarmcache.system.files.disk_calls import OPEN_READ, Stamp, disk_errors, unlink_if_there
 from swarmcache.system.files.process_scan import FileId
 from swarmcache.system.files.quiet_read import digest_quietly, open_quietly
@@ -156,21 +157,17 @@ class ObjectFiles:
                 fd = os.open(name, OPEN_READ, dir_fd=self.fd)
             except FileNotFoundError:
                 return None
-            try:
+            with closing_fd(fd):
                 data = read_if_sound(fd, os.fstat(fd).st_size)
-            finally:
-                os.close(fd)
         decoded = decode_manifest(manifest_in(data, version_id))
         return decoded if decoded and decoded[0].version_id == version_id else None
 
     def has_manifest(self, version_id: VersionId) -> bool:
         """Whether a manifest file exists, valid or not."""
-        with disk_errors("stat a manifest"):
-            try:
-                os.stat(object_name(version_id) + SUFFIX, dir_fd=self.fd, follow_symlinks=False)
-            except FileNotFoundError:
-                return False
-        return True
+        with disk_errors("stat a manifest"), suppress(FileNotFoundError):
+            os.stat(object_name(version_id) + SUFFIX, dir_fd=self.fd, follow_symlinks=False)
+            return True
+        return False
 
     # --- reading ------------------------------------------------------------------------------
 
@@ -186,11 +183,8 @@ class ObjectFiles:
 
         @contextmanager
         def opened(version_id: VersionId) -> Iterator[Extent]:
-            fd = open_quietly(object_name(version_id) + suffix, self.fd)
-            try:
+            with closing_fd(open_quietly(object_name(version_id) + suffix, self.fd)) as fd:
                 yield fd, 0, max(os.fstat(fd).st_size, 1)
-            finally:
-                os.close(fd)
 
         read_ahead(list(version_ids), opened)
 
@@ -278,22 +272,16 @@ class ObjectFiles:
 
 def read_if_sound(fd: int, size_bytes: int) -> bytes:
     """The first bytes of a file; empty on EIO, such as a bad sector. Raises other OSErrors."""
-    try:
+    with Ignoring(errno.EIO):
         return os.pread(fd, size_bytes, 0)
-    except OSError as error:
-        if error.errno != errno.EIO:
-            raise
-        return b""
+    return b""
 
 
 def _digest(
     fd: int, layout: ChunkLayout, chunk: int, after_piece: Callable[[int], None]
 ) -> Digest | None:
     """The digest of a chunk; None on EIO, such as a bad sector. Raises other OSErrors."""
-    try:
+    with Ignoring(errno.EIO):
         begin, length = layout.offset_bytes(chunk), layout.length_bytes(chunk)
         return digest_quietly(fd, begin, length, after_piece)
-    except OSError as error:
-        if error.errno != errno.EIO:
-            raise
-        return None
+    return None

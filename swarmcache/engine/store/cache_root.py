@@ -28,6 +28,7 @@ from pathlib import Path
 
 from swarmcache.errors import CacheDirUnusable, DiskFailed, LocalError
 from swarmcache.system.confined import status_within
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import (
     OPEN_DIRECTORY,
     OPEN_READ,
@@ -158,11 +159,10 @@ class CacheRoot:
 
     def _has(self, name: str) -> bool:
         """Whether a name exists in ``.swarmcache``."""
-        try:
+        with suppress(FileNotFoundError):
             os.stat(name, dir_fd=self.own_fd, follow_symlinks=False)
-        except FileNotFoundError:
-            return False
-        return True
+            return True
+        return False
 
     def _restore(self, name: str, fd: int) -> None:
         """Recreate a directory under its old descriptor number, which many objects hold."""
@@ -307,10 +307,8 @@ def _make_root(path: str, durability: Durability) -> None:
         fd = os.open(os.path.dirname(path), OPEN_DIRECTORY)
     except PermissionError:
         return  # an unreadable parent cannot be synced
-    try:
+    with closing_fd(fd):
         durability.sync(fd)
-    finally:
-        os.close(fd)
 
 
 def check_places(roots: Sequence[Path]) -> None:

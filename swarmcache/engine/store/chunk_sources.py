@@ -133,7 +133,6 @@ class OpenReplicas:
             file.release()
 
     def uncache_all(self) -> None:
-        """Drop all replicas from this cache."""
         with self._lock:
             for kept in self._kept.values():
                 kept.file.release()

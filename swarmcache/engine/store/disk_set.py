@@ -29,8 +29,9 @@ from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.store.eviction_hooks import EvictionHooks
 from swarmcache.errors import DiskFailed, DiskHangs, LocalError
+from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.system.files.in_use import OpenFiles
-from swarmcache.values.ids import CopyId
+from swarmcache.values.ids import CopyId, VersionId
 
 log = logging.getLogger("swarmcache.disk")  # the public name, by which admins may filter
 
@@ -133,6 +134,17 @@ class DiskSet:
                 del self.held[version_id]
             for directory in self.all:
                 directory.store.uses.release(version_id)
+
+    def opened(
+        self, disk: CacheDir, rows: Iterable[tuple[VersionId, int, float]]
+    ) -> set[VersionId]:
+        """The replicas that a process has open, given each one's id, inode and time of creation."""
+        ids, created_s = {}, {}
+        for version_id, inode, row_created_s in rows:
+            file = (disk.root.file_device, inode)
+            ids[file], created_s[file] = version_id, row_created_s
+        with disk_errors("find out which files are in use"):
+            return {ids[file] for file in self.open_files.among(created_s)} if ids else set()
 
     # --- calling all directories ------------------------------------------------------------------
 

@@ -84,7 +84,6 @@ class LeaseJournal:
         self._append(_grant_line(lease_id, node))
 
     def end(self, lease_id: int) -> None:
-        """Record the end of a lease."""
         self._out.pop(lease_id, None)
         self._append(f"end {lease_id}\n")
 
@@ -103,7 +102,6 @@ class LeaseJournal:
         self._append(f"present {self._present_s:.3f}\n")
 
     def close(self) -> None:
-        """Compact and close the file."""
         with self._emptied_on_failure():
             self._compact()
         os.close(self._fd)

@@ -23,7 +23,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.cache_root import FORM
 from swarmcache.errors import NoSpace
-from swarmcache.system.files.disk_calls import disk_errors
+from swarmcache.system.files.disk_calls import Stamp, disk_errors
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +120,24 @@ def _adopt(registry: Registry, remains: _Remains) -> None:
         registry.release(cached)
 
 
-MIGRATIONS: dict[int, Callable[[Registry], None]] = {1: _retire_extractions, 2: _convert_claims}
+def _unlink_former_replicas(registry: Registry) -> None:
+    """Migration 2: removes the users' links to replicas that 0.15.0 has moved into ``partial/``.
+
+    That release moved a suspect replica there for its check.
+    """
+    store = registry.replicas
+    for partial in store.partials.listed():
+        status = os.lstat(partial.version.version_id.hex(), dir_fd=store.partials.fd)
+        if status.st_nlink > 1:
+            store.tree.unlink_all(partial.version.path, Stamp.of(status).inode)
+
+
+def _convert_from_0_15(registry: Registry) -> None:
+    _unlink_former_replicas(registry)
+    _convert_claims(registry)
+
+
+MIGRATIONS: dict[int, Callable[[Registry], None]] = {1: _retire_extractions, 2: _convert_from_0_15}
 assert list(MIGRATIONS) == list(range(1, FORM + 1)), "each form has its migration"
 
 

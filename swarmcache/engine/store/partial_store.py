@@ -247,7 +247,6 @@ class PartialStore:
             self._registry.editor.links.link_new,
             self._store.lock,
             objects=self._store.objects,
-            partial_fd=self._store.root.partial_fd,
             check_mounted=self._store.root.check_mounted,
             drop=self._store.drop,
             earmarks=dict(own),

@@ -33,6 +33,7 @@ from swarmcache.engine.store.replicas.index_rebuild import IndexRebuild
 from swarmcache.engine.store.space import Demand, Reservation
 from swarmcache.errors import LocalError
 from swarmcache.system.files.attributes import set_attributes
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import (
     OPEN_CREATE,
     SharedFile,
@@ -213,7 +214,6 @@ class Repairs:
         return bool(users)
 
     def hide(self, repair: Repair) -> None:
-        """Remove the users' links until the replica is published again."""
         with self._store.lock:
             if (replica := self._replica_of(repair)) is not None:
                 self._store.hide(replica)
@@ -297,10 +297,7 @@ def _make_writable(fd: int) -> None:
     mode = stat.S_IMODE(os.fstat(fd).st_mode)
     os.fchmod(fd, mode | stat.S_IWUSR)
     try:
-        writable_fd = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
-        try:
+        with closing_fd(os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)) as writable_fd:
             os.dup2(writable_fd, fd, inheritable=False)
-        finally:
-            os.close(writable_fd)
     finally:
         os.fchmod(fd, mode)

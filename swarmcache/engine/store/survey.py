@@ -13,10 +13,8 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.cache_listing import pin_owner_name
 from swarmcache.engine.store.disk_set import DiskSet
-from swarmcache.engine.store.index.rows import ListedReplica
 from swarmcache.engine.wire.control import HeldReplica, ReplicaUser
 from swarmcache.engine.wire.snapshot import is_synthetic
-from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.values.ids import CopyId, VersionId, as_version_ids
 
 Keeping = tuple[Reason, str, str]  # with the names of a user and of a job
@@ -68,7 +66,9 @@ class Survey:
         for page in disk.listing.survey(lambda it: self._wanted(it) and not is_synthetic(it)):
             ids = as_version_ids(row.version_id for row in page)
             entries, charged = disk.index.entries_of(ids), disk.index.charged(ids)
-            stays_of_page = stays.why(entries, self._opened(disk, entries.values()))
+            replicas = (entry.replica for entry in entries.values())
+            files = ((each.version_id, each.stamp.inode, each.created_s) for each in replicas)
+            stays_of_page = stays.why(entries, self._disks.opened(disk, files))
 
             found = []
             for key, row in zip(ids, page, strict=True):
@@ -80,14 +80,6 @@ class Survey:
                     idle_s = _idle_s(row.last_used_s)
                     found.append(HeldReplica(key, row.path, row.size_bytes, idle_s, users))
             yield found
-
-    def _opened(self, disk: CacheDir, entries: Iterable[ListedReplica]) -> set[VersionId]:
-        with disk_errors("find out which files are in use"):
-            device = disk.root.file_device
-            rows = {(device, entry.replica.stamp.inode): entry.replica for entry in entries}
-            created_s = {file: row.created_s for file, row in rows.items()}
-            files = self._disks.open_files.among(created_s) if rows else ()
-        return {rows[file].version_id for file in files}
 
     def _keeping(self, stay: Stay, users: Iterable[User]) -> list[Keeping]:
         """The reason of each user who has a copy, and of each other one who has pinned it."""

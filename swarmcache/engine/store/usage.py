@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from contextlib import suppress
 
 from swarmcache.directories.store.stays import USES, Reason, Stay, Stays
@@ -19,6 +19,7 @@ from swarmcache.engine.store.disk_set import DiskSet
 from swarmcache.engine.store.eviction.victims import IdlePartials
 from swarmcache.engine.store.index.rows import Occupant
 from swarmcache.engine.store.space import allocated_bytes
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, disk_errors
 from swarmcache.system.files.in_use import FILES_MAX
 from swarmcache.values.batches import batches
@@ -44,7 +45,7 @@ def measure_usage(disks: DiskSet) -> UsageByUser:
 class _Tally:
     def __init__(self, disks: DiskSet) -> None:
         self.usage = UsageByUser()
-        self._open_files = disks.open_files
+        self._disks = disks
         self._through_directories: dict[VersionId, list[Keeper]] = defaultdict(list)
 
     def add_directories(self, disk: CacheDir) -> None:
@@ -88,7 +89,10 @@ class _Tally:
             known: dict[CopyId, Stay] = {}
             for batch in batches(unclear, FILES_MAX):
                 known |= stays.why(batch)
-            opened = self._opened(disk, page)
+            unclaimed = (row for row in page if not row.is_marked)  # a claim ranks above use
+            opened = self._disks.opened(
+                disk, ((row.version_id, row.inode, row.created_s) for row in unclaimed)
+            )
 
             for row in page:
                 used_s = max(row.last_used_s, disk.store.uses.used_s(row.version_id))
@@ -100,15 +104,6 @@ class _Tally:
                 elif row.is_marked:
                     reason = Reason.CLAIMED
                 self._add_replica(row, [(reason, user) for user in users])
-
-    def _opened(self, disk: CacheDir, page: Sequence[Occupant]) -> set[VersionId]:
-        """The replicas that a process uses, of those for which that would be the reason."""
-        with disk_errors("find out which files are in use"):
-            device = disk.root.file_device
-            rows = {(device, row.inode): row for row in page if not row.is_marked}
-            created_s = {file: row.created_s for file, row in rows.items()}
-            files = self._open_files.among(created_s) if rows else ()
-        return {rows[file].version_id for file in files}
 
     def _add_replica(self, row: Occupant, keepers: list[Keeper]) -> None:
         keepers += self._through_directories.get(row.version_id, ())
@@ -148,10 +143,8 @@ def _entries_bytes(directory_fd: int) -> int:
     """The space of the entries of one directory, without what lies below them."""
     total_bytes = 0
     fd = os.open(".", OPEN_DIRECTORY, dir_fd=directory_fd)  # with a position of its own
-    try:
+    with closing_fd(fd):
         for name in os.listdir(fd):
             with suppress(FileNotFoundError):
                 total_bytes += allocated_bytes(os.lstat(name, dir_fd=fd))
-    finally:
-        os.close(fd)
     return total_bytes

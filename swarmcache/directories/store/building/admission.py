@@ -51,13 +51,7 @@ class Allowance:
     """The space reserved for one build, which shrinks as the build writes. Thread-safe."""
 
     def __init__(
-        self,
-        directory: Disk,
-        record: Record,
-        size_bytes: int,
-        inodes: int,
-        *,
-        may_evict: bool,
+        self, directory: Disk, record: Record, size_bytes: int, inodes: int, *, may_evict: bool
     ) -> None:
         """Reserve the bytes and inodes on the disk of ``directory``.
 
@@ -147,10 +141,8 @@ def _young_among(disk: Registry, version_ids: Collection[VersionId]) -> set[Vers
     return young
 
 
-def _stored_among(disk: Registry, version_ids: Collection[VersionId]) -> set[VersionId]:
+def _stored_among(disk: Registry, version_ids: Sequence[VersionId]) -> set[VersionId]:
     """The replicas that a disk has, as far as it can tell."""
-    found: set[VersionId] = set()
     with suppress(LocalError), disk.gate.visit():
-        for some in batches(version_ids, FILES_MAX):
-            found.update(disk.replicas.index.find_all(some))
-    return found
+        return disk.replicas.index.listed_among(version_ids)
+    return set()

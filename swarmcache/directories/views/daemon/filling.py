@@ -12,7 +12,7 @@ import os
 import stat
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.logic.provenance import has_mtime
@@ -48,8 +48,6 @@ from swarmcache.values.globs import Globs
 from swarmcache.values.locations import LINK_MTIME_NS
 from swarmcache.values.paths import is_below, parent_of, with_ancestors
 
-__all__ = ["Findings", "Order", "ViewFiller"]
-
 # Of a name in its directory, and in the record of what the view was given.
 _NAME_BYTES = 192
 _BATCH_ENTRIES = 512
@@ -63,8 +61,8 @@ class Findings:
     ``has_conflict``: the job has removed an entry, or hides a newer original.
     """
 
-    elsewhere: list[tuple[bytes, int, int]] = field(default_factory=list)
-    has_conflict: bool = False
+    elsewhere: list[tuple[bytes, int, int]]
+    has_conflict: bool
 
 
 class ViewFiller:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
-from swarmcache.directories.views.daemon.filling import Order
+from swarmcache.directories.views.daemon.merging import Order
 from swarmcache.directories.views.daemon.relinking import CopyChanged
 from swarmcache.directories.views.daemon.store import Views
 from swarmcache.disk import Cache

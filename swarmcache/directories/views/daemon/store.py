@@ -14,14 +14,16 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.records.charges import Totals, Usage
-from swarmcache.directories.records.written import Role, roles_in
+from swarmcache.directories.records.written import Role, keep_written
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.open_paths import paths_in_use
 from swarmcache.directories.store.user_files import UserFiles, is_directory
-from swarmcache.directories.views.daemon.filling import Findings, Order, ViewFiller
+from swarmcache.directories.views.daemon.filling import Findings, ViewFiller
+from swarmcache.directories.views.daemon.merging import Order
 from swarmcache.directories.views.daemon.view import View, tops_of_killed, tops_of_views
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.rows import Replica
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.process_scan import scan_processes
 from swarmcache.values.ids import DirectoryId
 from swarmcache.values.locations import KILLED_PREFIX
@@ -81,24 +83,22 @@ class Views:
         if not (links and is_directory(files.status(view.top))):
             return False
 
-        files.make_removable(view.top)
-        kept = {}
-        for path, role in roles_in(files.directory(view.top), view.user.uid):
-            on_progress()
-            if role in (Role.WRITTEN, Role.RECORD):
-                kept[b"/" + path] = role
-        view.empty(files, on_progress, {view.top + path for path in kept})
-        if Role.WRITTEN not in kept.values():
-            return False
-
         top = b"/" + killed_name(links)
         if files.status(top) is not None:
             top += b"-" + secrets.token_hex(4).encode()
-        parent_fd = files.directory(b"")
-        os.rename(view.top[1:], top[1:], src_dir_fd=parent_fd, dst_dir_fd=parent_fd)
-        for path, role in kept.items():
-            if role is Role.RECORD:
-                files.unlink(top + path)
+
+        def remove_unwritten(roles: dict[bytes, Role]) -> None:
+            kept = (path for path, role in roles.items() if role in (Role.WRITTEN, Role.RECORD))
+            view.empty(files, on_progress, {view.top + b"/" + path for path in kept})
+
+        def rename() -> None:
+            parent_fd = files.directory(b"")
+            os.rename(view.top[1:], top[1:], src_dir_fd=parent_fd, dst_dir_fd=parent_fd)
+
+        files.make_removable(view.top)
+        with closing_fd(os.dup(files.directory(view.top))) as view_fd:
+            if not keep_written(view_fd, view.user.uid, remove_unwritten, rename, on_progress):
+                return False
         self._view(view.user, top).measure(files)
         return True
 
@@ -156,7 +156,6 @@ class Views:
         self._totals.check((view.user.name, view.charge.total) for view in self._views.values())
 
     def have_directory(self, user: User, root: bytes) -> bool:
-        """Whether any view of the user has this directory."""
         return bool(self._with_directory(user, root))
 
     def inheriting(self, user: User, root: bytes, size: Size) -> AbstractContextManager[None]:

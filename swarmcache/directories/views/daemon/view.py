@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
+from itertools import islice
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.records.charges import Totals
@@ -57,25 +58,15 @@ class View:
         """Remove everything in the view but the ``kept`` paths. The view itself stays."""
         with self._disk.files(self.user) as shared:
             for cached in self._disk.table.within(self.user, EXTRACTIONS_ROOT):
-                self._unlink_extraction(cached, files, shared, on_progress, kept)
+                top = self.top + cached.record.root
+                if cached.record.complete and is_directory(files.status(top)):
+                    with suppress(CopyChanged), relinking_extraction(cached, shared):
+                        self.empty_directory(files, top, on_progress, kept)
             for cached in filter(None, map(self._disk.get, sorted(self.trees))):
                 self._unlink_small_files(cached, files, shared, on_progress, kept)
 
         self.empty_directory(files, self.top, on_progress, kept)
         self.replicas, self.trees, self.given = {}, set(), PagedLedger()
-
-    def _unlink_extraction(
-        self,
-        cached: CachedDirectory,
-        files: UserFiles,
-        shared: UserFiles,
-        on_progress: Callable[[], None],
-        kept: Container[bytes],
-    ) -> None:
-        top = self.top + cached.record.root
-        if cached.record.complete and is_directory(files.status(top)):
-            with suppress(CopyChanged), relinking_extraction(cached, shared):
-                self.empty_directory(files, top, on_progress, kept)
 
     def _unlink_small_files(
         self,
@@ -106,19 +97,15 @@ class View:
         on_progress: Callable[[], None],
         kept: Container[bytes] = (),
     ) -> None:
-        directories = []
-        entries = files.walk(top, lambda path: path not in kept)
-        for count, (path, is_subdirectory) in enumerate(entries):
-            if not count % _PROGRESS_ENTRIES:
-                on_progress()
-            if is_subdirectory:
-                directories.append(path)
-            elif path not in kept:
-                with self.unlinking(files, path):
-                    files.unlink(path)
+        def unlink(path: bytes) -> None:
+            with self.unlinking(files, path):
+                files.unlink(path)
 
-        for directory in reversed(directories):
-            files.rmdir(directory)
+        steps = files.removing(
+            top, unlink, lambda path: path == top or path in kept, lambda path: path not in kept
+        )
+        for _ in islice(steps, 0, None, _PROGRESS_ENTRIES):
+            on_progress()
 
     @contextmanager
     def unlinking(self, files: UserFiles, path: bytes) -> Iterator[None]:

@@ -25,7 +25,9 @@ from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.space import Earmark, Reservation
 from swarmcache.errors import LocalError
 from swarmcache.system.files.attributes import set_attributes
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import Stamp, disk_errors, write_all, write_file
+from swarmcache.values.batches import batches
 from swarmcache.values.ids import VersionId
 
 log = logging.getLogger(__name__)
@@ -52,10 +54,9 @@ class FileBatch:
         lock: AbstractContextManager[object],
         *,
         objects: ObjectFiles,
-        partial_fd: int,
         check_mounted: Callable[[], None],
         drop: Callable[[Replica], None],
-        earmarks: Mapping[VersionId, Earmark] | None = None,
+        earmarks: Mapping[VersionId, Earmark],
     ) -> None:
         """``wanted``: files that are new here. ``drop`` rolls back a half-committed replica.
 
@@ -68,10 +69,9 @@ class FileBatch:
         self._link_new = link_new
         self._lock = lock
         self._objects = objects
-        self._partial_fd = partial_fd
         self._check_mounted = check_mounted
         self._drop = drop
-        self._earmarks = dict(earmarks or {})  # of the files that have not arrived
+        self._earmarks = dict(earmarks)  # of the files that have not arrived
 
     @property
     def versions(self) -> list[FileVersion]:
@@ -100,9 +100,9 @@ class FileBatch:
         committed earlier stay.
         """
         files = [file for file in files if file.version_id in self._wanted]
-        for start in range(0, len(files), SLICE_FILES):
+        for some in batches(files, SLICE_FILES):
             with self._partials.gate.visit():
-                self._install_some(files[start : start + SLICE_FILES], users, is_current)
+                self._install_some(some, users, is_current)
         return [file.version_id for file in files]
 
     def _install_some(
@@ -146,28 +146,24 @@ class FileBatch:
             if is_packed(version, layout):
                 packed.append((file.version_id, manifest))
             else:
-                write_file(file.version_id.hex() + SUFFIX, manifest, self._partial_fd, os.O_EXCL)
+                write_file(file.version_id.hex() + SUFFIX, manifest, self._partials.fd, os.O_EXCL)
         if packed:
             write_file(
-                packed[0][0].hex() + SUFFIX, encode_pack(packed), self._partial_fd, os.O_EXCL
+                packed[0][0].hex() + SUFFIX, encode_pack(packed), self._partials.fd, os.O_EXCL
             )
         return [version_id for version_id, _ in packed]
 
     def _write(self, file: TinyFile) -> Replica:
-        """Stage a file; returns its row."""
         version, layout = self._wanted[file.version_id]
         name = file.version_id.hex()
         attributes = self._objects.attributes_for(version)
-        fd = os.open(name, _NEW, attributes.mode, dir_fd=self._partial_fd)
-        try:
+        with closing_fd(os.open(name, _NEW, attributes.mode, dir_fd=self._partials.fd)) as fd:
             write_all(fd, file.data, 0)
             now_s = time.time()
             os.utime(fd, ns=(int(now_s * 1e9), version.mtime_ns))
             status = os.fstat(fd)
             if not attributes.are_those_of(status):
                 set_attributes(fd, attributes)
-        finally:
-            os.close(fd)
         return Replica(
             file.version_id,
             version.path,

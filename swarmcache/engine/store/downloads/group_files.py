@@ -48,7 +48,6 @@ class GroupFiles:
         self.buffers = MemberBuffers(self.layout)
 
     def digests_of(self, fragments: Sequence[HashedFragment]) -> dict[int, Digest]:
-        """The digests of the chunks that consist of these fragments."""
         return digests_of_files(
             self.layout, [(hashed.fragment, hashed.own_digests) for hashed in fragments]
         )

@@ -26,6 +26,7 @@ from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, FileVersion, Manifest, 
 from swarmcache.engine.layout.manifest_files import decode_header, encode_header
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.errors import LocalError
+from swarmcache.system.files.descriptors import Ignoring
 from swarmcache.system.files.disk_calls import SharedFile, clone, disk_errors, is_full, write_all
 from swarmcache.system.files.disk_gate import DiskGate
 from swarmcache.system.files.sparse import SparseWriter
@@ -37,11 +38,6 @@ READ_SIZE_BYTES = 1 << 20  # BLAKE3 is at full speed from 128 KiB on; this stays
 # How long eviction waits for a partial file's lock. Its holder may be waiting for that eviction.
 BUSY_MAX_S = 1.0
 HOLE_MIN_BYTES = 4096
-
-
-def encode_record(chunk: int, digest: Digest) -> bytes:
-    """One record of a journal."""
-    return _RECORD.pack(chunk, digest)
 
 
 def decode_journal(
@@ -253,7 +249,6 @@ class Partial:
             self._digests |= new
 
     def manifest(self) -> Manifest:
-        """The manifest of a complete file."""
         assert self.complete, "the manifest of an incomplete file"
         chunks = range(self.layout.chunk_count)
         return Manifest(self.layout, tuple(self._digests[chunk] for chunk in chunks))
@@ -315,13 +310,9 @@ class Partial:
     def _digest(self, chunk: int) -> Digest | None:
         """BLAKE3 of a chunk as it is on the disk; None on EIO, such as a bad sector."""
         begin, length = self.layout.offset_bytes(chunk), self.layout.length_bytes(chunk)
-        with disk_errors("read a partial file"):
-            try:
-                return digest_range(self.file.fd, begin, length)
-            except OSError as error:
-                if error.errno != errno.EIO:
-                    raise
-                return None
+        with disk_errors("read a partial file"), Ignoring(errno.EIO):
+            return digest_range(self.file.fd, begin, length)
+        return None
 
     def _write(self, offset_bytes: int, data: memoryview) -> bool:
         """Write the bytes that belong to absent chunks; False if there are none."""

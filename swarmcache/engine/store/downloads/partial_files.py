@@ -19,7 +19,7 @@ from swarmcache.engine.layout.manifest_files import (
     manifest_size_bytes,
 )
 from swarmcache.engine.layout.object_files import VERSION_ID_NAME, ObjectFiles
-from swarmcache.engine.layout.user_tree import User, UserTree
+from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.downloads.partial import (
     JOURNAL_MAGIC,
     Partial,
@@ -30,13 +30,9 @@ from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.index.rows import Replica
 from swarmcache.engine.store.space import Earmark, Reservation, SpaceAccount, allocated_bytes
 from swarmcache.errors import DiskFailed, LocalError
-from swarmcache.system.files.disk_calls import (
-    OPEN_READ,
-    Stamp,
-    disk_errors,
-    unlink_if_there,
-)
+from swarmcache.system.files.disk_calls import OPEN_READ, disk_errors, unlink_if_there
 from swarmcache.system.files.disk_gate import DiskGate
+from swarmcache.values.blocks import in_blocks
 from swarmcache.values.ids import Digest, VersionId
 
 JOURNAL_SUFFIX = ".chunks"
@@ -57,7 +53,7 @@ class ListedPartial:
 class PartialFiles:
     """All partial files of a cache directory, open or left by an earlier run. Thread-safe."""
 
-    def __init__(self, fd: int, account: SpaceAccount, tree: UserTree, gate: DiskGate) -> None:
+    def __init__(self, fd: int, account: SpaceAccount, gate: DiskGate) -> None:
         """Account for the files of earlier runs and remove those that cannot be resumed.
 
         The caller keeps ownership of ``fd``. Raises LocalError.
@@ -65,7 +61,6 @@ class PartialFiles:
         self.fd = fd
         self.account = account
         self.gate = gate
-        self._tree = tree
         self._abandoned = False
         self.open: dict[VersionId, Partial] = {}  # changed under the account's lock
         account.open_paths = lambda: [each.version.path for each in self.opened()]
@@ -131,26 +126,26 @@ class PartialFiles:
         self, version: FileVersion, layout: ChunkLayout, *, packed: bool = False
     ) -> int:
         """The disk space of a replica in whole blocks, with its manifest unless ``packed``."""
-        return self._in_blocks(*_sizes_bytes(version, layout, packed=packed))
+        return _stored_bytes(version, layout, self._block_bytes(), packed=packed)
 
     def batch_bytes(self, files: Sequence[tuple[FileVersion, ChunkLayout]]) -> dict[VersionId, int]:
         """``stored_bytes`` by version id for tiny files that arrive together."""
-        with disk_errors("query the block size"):
-            block = os.fstatvfs(self.fd).f_frsize
+        block_bytes = self._block_bytes()
         return {
-            version.version_id: _in_blocks(
-                block, *_sizes_bytes(version, layout, packed=is_packed(version, layout))
+            file.version_id: _stored_bytes(
+                file, layout, block_bytes, packed=is_packed(file, layout)
             )
-            for version, layout in files
+            for file, layout in files
         }
 
     def wanted_bytes(self, version: FileVersion, layout: ChunkLayout) -> int:
         """The space to reserve for a download. Its journal is no shorter than its manifest."""
-        return self._in_blocks(version.stored_bytes, journal_size_bytes(version, layout))
+        block_bytes, journal_bytes = self._block_bytes(), journal_size_bytes(version, layout)
+        return in_blocks(version.stored_bytes, block_bytes) + in_blocks(journal_bytes, block_bytes)
 
-    def _in_blocks(self, *sizes: int) -> int:
+    def _block_bytes(self) -> int:
         with disk_errors("query the block size"):
-            return _in_blocks(os.fstatvfs(self.fd).f_frsize, *sizes)
+            return os.fstatvfs(self.fd).f_frsize
 
     def resumable(
         self, name: str, version: FileVersion, layout: ChunkLayout
@@ -280,8 +275,6 @@ class PartialFiles:
             if not VERSION_ID_NAME.fullmatch(name) or name + JOURNAL_SUFFIX not in names:
                 continue
             pair = [self._stat(name), self._stat(name + JOURNAL_SUFFIX)]
-            if pair[0].st_nlink > 1:
-                self._unlink_former_replica(name, pair[0])
             if pair[1].st_size:
                 version_id = VersionId(bytes.fromhex(name))
                 self.account.partials[version_id] = sum(map(allocated_bytes, pair))
@@ -290,23 +283,13 @@ class PartialFiles:
         for name in names - kept:
             unlink_if_there(name, self.fd)
 
-    def _unlink_former_replica(self, name: str, status: os.stat_result) -> None:
-        """Remove the users' links to a replica that a release up to 0.15.0 has moved here."""
-        if header := self._journal_header(name):
-            self._tree.unlink_all(header[0].path, Stamp.of(status).inode)
-
     def _stat(self, name: str) -> os.stat_result:
         return os.stat(name, dir_fd=self.fd, follow_symlinks=False)
 
 
-def _sizes_bytes(version: FileVersion, layout: ChunkLayout, *, packed: bool) -> list[int]:
-    """The sizes of the files that a replica does not share with others."""
-    return [version.stored_bytes, 0 if packed else manifest_size_bytes(version, layout)]
-
-
-def _in_blocks(block: int, *sizes: int) -> int:
-    """The sum of the sizes in bytes, each rounded up to whole blocks."""
-    return sum(-(-size // block) * block for size in sizes)
+def _stored_bytes(file: FileVersion, layout: ChunkLayout, block_bytes: int, *, packed: bool) -> int:
+    manifest_bytes = 0 if packed else manifest_size_bytes(file, layout)
+    return in_blocks(file.stored_bytes, block_bytes) + in_blocks(manifest_bytes, block_bytes)
 
 
 @contextmanager

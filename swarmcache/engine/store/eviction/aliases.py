@@ -15,12 +15,13 @@ import errno
 import os
 import stat
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 
 from swarmcache.directories.store.registry import Registry
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.errors import DiskFailed
 from swarmcache.system.confined import UNREACHABLE, open_within, status_within
+from swarmcache.system.files.descriptors import Ignoring, closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, disk_errors
 from swarmcache.values.locations import (
     ALIASES_DIRECTORY,
@@ -69,14 +70,14 @@ class _Sweep:
         directories = [b""]
         while directories:
             links: list[bytes] = []
-            with _unless_changed():
+            with Ignoring(*_CHANGED_BY_USER):
                 below, links = self._list(directories.pop())
                 directories += filter(self._may_have_aliases, below)
             yield
 
             for link in links:
                 # The lock keeps a new copy, or its directory, from appearing meanwhile.
-                with _unless_changed(), self._tree.lock:
+                with Ignoring(*_CHANGED_BY_USER), self._tree.lock:
                     if self._remove_if_needless(link):
                         self._remove_empty_parents(link)
                 yield
@@ -153,19 +154,5 @@ class _Sweep:
     def _is_listed(self, path: bytes) -> bool:
         return any(cached.owns(path) for cached in self._disk.covering(self._user, path))
 
-    @contextmanager
-    def _opened(self, directory: bytes) -> Iterator[int]:
-        fd = open_within(self._name + directory, OPEN_DIRECTORY, self._root_fd)
-        try:
-            yield fd
-        finally:
-            os.close(fd)
-
-
-@contextmanager
-def _unless_changed() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in _CHANGED_BY_USER:
-            raise
+    def _opened(self, directory: bytes) -> AbstractContextManager[int]:
+        return closing_fd(open_within(self._name + directory, OPEN_DIRECTORY, self._root_fd))

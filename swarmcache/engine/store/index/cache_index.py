@@ -70,6 +70,7 @@ _OF_OTHERS = (
     " WHERE r.version_id = ? AND o.version_id != r.version_id)"
 )
 
+_TRUSTED = "trust = 2 OR trust = 1 AND boot_id = ?"
 _INSERT = "INSERT INTO replica VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _INSERT_IF_NEW = _INSERT.replace("INSERT", "INSERT OR IGNORE", 1)
 _LINK = "INSERT OR IGNORE INTO link VALUES (?, ?, ?)"
@@ -251,11 +252,8 @@ class CacheIndex:
     def _charged_to(self, name: str, entries: list[ListedReplica]) -> list[ListedReplica]:
         """The entries of a page that have a link, or that the user is charged for without one."""
         ids = [entry.replica.version_id for entry in entries if not entry.links]
-        query = (
-            "SELECT version_id FROM requester"  # noqa: S608 (marks)
-            f" WHERE name = ? AND version_id IN ({', '.join('?' * len(ids))})"
-        )
-        unlinked = {version_id for (version_id,) in self._rows(query, name, *ids)} if ids else ()
+        query = "SELECT version_id FROM requester WHERE version_id IN ({}) AND name = ?"
+        unlinked = {version_id for (version_id,) in self._rows_among(query, ids, name)}
         return [entry for entry in entries if entry.links or entry.replica.version_id in unlinked]
 
     def survey(self) -> Iterator[list[Surveyed]]:
@@ -299,7 +297,6 @@ class CacheIndex:
         return {row[1]: self._entry(row) for row in self._rows_among(query, version_ids)}
 
     def unlink(self, version_id: VersionId, user: User) -> None:
-        """Delete the record of a user's link."""
         self._write(
             "DELETE FROM link WHERE version_id = ? AND uid = ? AND name = ?",
             version_id,
@@ -417,19 +414,15 @@ class CacheIndex:
 
     def trusted_ids(self) -> Iterator[VersionId]:
         """Version ids of all replicas that may be served, read a page at a time."""
-        return self._ids(trusted=True)
+        return self._ids_where(_TRUSTED, self._run_id)
 
     def untrusted_ids(self) -> Iterator[VersionId]:
         """Version ids of all replicas that must be hashed before they are served."""
-        return self._ids(trusted=False)
+        return self._ids_where(f"NOT ({_TRUSTED})", self._run_id)
 
     def with_in_path(self, part: bytes) -> Iterator[VersionId]:
         """Version ids of the replicas whose path contains ``part``, read a page at a time."""
-        query = "SELECT rowid, version_id, instr(path, ?) FROM replica WHERE rowid > ?"
-        after = 0
-        while rows := self._rows(f"{query} ORDER BY rowid LIMIT ?", part, after, PAGE_ROWS):
-            yield from (version_id for _, version_id, found in rows if found)
-            after = rows[-1][0]
+        return self._ids_where("instr(path, ?)", part)
 
     def listed(self, first_byte: int) -> set[VersionId]:
         """The version ids of all rows, trusted or not, that begin with this byte."""
@@ -596,7 +589,6 @@ class CacheIndex:
             )
 
     def mark_verified(self, version_id: VersionId, at_s: float) -> None:
-        """Record that all chunks of the replica matched their digests."""
         self._write("UPDATE replica SET verified_s = ? WHERE version_id = ?", at_s, version_id)
 
     def pin(self, version_id: VersionId, uid: int) -> None:
@@ -629,19 +621,16 @@ class CacheIndex:
                 [(row.version_id, row.stamp.inode, row.created_s) for row in replicas],
             )
 
-    def _ids(self, *, trusted: bool) -> Iterator[VersionId]:
-        """Yield the version ids of the trusted or of the untrusted replicas.
+    def _ids_where(self, condition: str, *parameters: object) -> Iterator[VersionId]:
+        """Yield the version ids of the replicas that meet a condition, a page at a time.
 
         Scans all rows, so that each page takes the same time. An index on ``trust`` would change
         three times for every new file.
         """
-        query = (
-            "SELECT rowid, version_id, trust = 2 OR trust = 1 AND boot_id = ?"
-            " FROM replica WHERE rowid > ? ORDER BY rowid LIMIT ?"
-        )
+        query = f"SELECT rowid, version_id, {condition} FROM replica WHERE rowid > ?"  # noqa: S608
         after = 0
-        while rows := self._rows(query, self._run_id, after, PAGE_ROWS):
-            yield from (version_id for _, version_id, found in rows if found == trusted)
+        while rows := self._rows(f"{query} ORDER BY rowid LIMIT ?", *parameters, after, PAGE_ROWS):
+            yield from (version_id for _, version_id, is_met in rows if is_met)
             after = rows[-1][0]
 
     def _replica(self, row: tuple[Any, ...]) -> Replica:

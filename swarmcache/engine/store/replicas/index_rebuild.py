@@ -17,7 +17,8 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from typing import NamedTuple
 
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.engine.layout.manifest_files import (
@@ -31,7 +32,9 @@ from swarmcache.engine.layout.object_files import VERSION_ID_NAME, object_name, 
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, OPEN_READ, Stamp, disk_errors
+from swarmcache.values.batches import batches
 from swarmcache.values.ids import VersionId
 
 log = logging.getLogger(__name__)
@@ -42,8 +45,7 @@ SLICE_FILES = 100
 HEAD_BYTES = 8192
 
 
-@dataclass(slots=True)
-class Found:
+class Found(NamedTuple):
     """An object with a matching manifest, and the users who have links to it."""
 
     replica: Replica
@@ -88,10 +90,10 @@ class IndexRebuild:
         if names or listed:
             yield
         halves = (objects ^ manifests) | (listed - objects - manifests)
-        for batch in _batches(halves):
+        for batch in batches(sorted(halves), SLICE_FILES):
             self._remove_halves(batch)
             yield
-        for batch in _batches((objects & manifests) - listed):
+        for batch in batches(sorted((objects & manifests) - listed), SLICE_FILES):
             self._enter(batch)
             yield
 
@@ -100,10 +102,8 @@ class IndexRebuild:
             fd = os.open(directory, OPEN_DIRECTORY, dir_fd=self._objects.fd)
         except FileNotFoundError:  # it is created with its first object
             return set()
-        try:
+        with closing_fd(fd):
             return set(os.listdir(fd))
-        finally:
-            os.close(fd)
 
     # --- pairs without a row ------------------------------------------------------------------
 
@@ -111,7 +111,7 @@ class IndexRebuild:
         """Give one object its row ahead of its turn, if it has a manifest. Raises OSError."""
         self._users = self._tree.users()
         if (found := self._inspect(version_id)) is not None:
-            self._index.insert_found([(found.replica, found.users)])
+            self._index.insert_found([found])
 
     def _enter(self, version_ids: Sequence[VersionId]) -> None:
         """Add rows for objects that the index lacks, and remove those with a bad manifest."""
@@ -122,7 +122,7 @@ class IndexRebuild:
                 if pair is None:
                     self._remove_pair(version_id)
                 elif self._objects.inode(version_id) == pair.replica.stamp.inode:
-                    same.append((pair.replica, pair.users))
+                    same.append(pair)
             self._index.insert_found(same)
         self.found_count += len(same)
 
@@ -140,13 +140,11 @@ class IndexRebuild:
             )
         except FileNotFoundError:
             return None
-        try:
+        with closing_fd(manifest_fd):
             data = read_if_sound(manifest_fd, HEAD_BYTES)
             manifest_status = os.fstat(manifest_fd)
             if packed := is_pack(data):
                 data = read_if_sound(manifest_fd, manifest_status.st_size)
-        finally:
-            os.close(manifest_fd)
 
         decoded = decode_header(MANIFEST_MAGIC, manifest_in(data, version_id))
         if decoded is None:
@@ -218,9 +216,3 @@ class IndexRebuild:
 
 def _version_ids(names: Iterable[str]) -> set[VersionId]:
     return {VersionId(bytes.fromhex(name)) for name in names if VERSION_ID_NAME.fullmatch(name)}
-
-
-def _batches(version_ids: Collection[VersionId]) -> Iterator[Sequence[VersionId]]:
-    ordered = sorted(version_ids)
-    for start in range(0, len(ordered), SLICE_FILES):
-        yield ordered[start : start + SLICE_FILES]

@@ -23,6 +23,7 @@ from swarmcache.engine.store.replicas.index_rebuild import SLICE_FILES
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.errors import LocalError
 from swarmcache.system.files.disk_calls import Stamp, disk_errors
+from swarmcache.values.batches import batches
 from swarmcache.values.ids import VersionId
 
 log = logging.getLogger(__name__)
@@ -104,8 +105,7 @@ class ReplicaChecks:
                 for version_id in version_ids:
                     failed(version_id)
             raise
-        for start in range(0, len(version_ids), SLICE_FILES):
-            batch = version_ids[start : start + SLICE_FILES]
+        for batch in batches(version_ids, SLICE_FILES):
             with self._store.lock:
                 self._index.mark_durable({key: inodes[key] for key in batch})
         self._index.database.sync()

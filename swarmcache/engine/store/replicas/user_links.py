@@ -114,7 +114,7 @@ class UserLinks:
                 self._give_up_hidden(user, [replica.path])
 
         displaced = self._displaced(replica, users)
-        with self._restamping_all(displaced):
+        with self.restamping_all(displaced):
             former_users = [self._index.links(version_id) for version_id in displaced]
             self._index.doubt(replica.version_id, users)
 
@@ -136,7 +136,7 @@ class UserLinks:
         ``outdated``: make a replica evictable if that was its last link.
         """
         version_ids = [replica.version_id for replica in replicas]
-        with self._restamping_all(version_ids):
+        with self.restamping_all(version_ids):
             yield
             for version_id in version_ids:
                 self._index.unlink(version_id, user)
@@ -173,7 +173,7 @@ class UserLinks:
             checking[version_id] = after
 
     @contextmanager
-    def _restamping_all(self, version_ids: Iterable[VersionId]) -> Iterator[None]:
+    def restamping_all(self, version_ids: Iterable[VersionId]) -> Iterator[None]:
         with ExitStack() as stack:
             for version_id in version_ids:
                 stack.enter_context(self.restamping(version_id))

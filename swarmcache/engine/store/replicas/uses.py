@@ -53,7 +53,6 @@ class Uses:
             self._held[copy_id] += 1
 
     def release(self, copy_id: CopyId) -> None:
-        """Ends one ``hold``."""
         with self._lock:
             assert self._held[copy_id] > 0, "released more often than held"
             self._held[copy_id] -= 1
@@ -65,12 +64,10 @@ class Uses:
             return copy_id in self._held
 
     def holds(self, copy_id: CopyId) -> int:
-        """The number of holds on a file version."""
         with self._lock:
             return self._held[copy_id]
 
     def held_count(self) -> int:
-        """The length of ``all_held``."""
         with self._lock:
             return len(self._held)
 
@@ -88,7 +85,6 @@ class Uses:
             return True
 
     def leaving(self, version_id: VersionId) -> bool:
-        """Whether the replica is being evicted."""
         with self._lock:
             return version_id in self._leaving
 

@@ -32,7 +32,6 @@ from swarmcache.engine.store.downloads.partial import (
     JOURNAL_MAGIC,
     Partial,
     decode_journal,
-    encode_record,
 )
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
@@ -60,6 +59,10 @@ from tests.support.disk_helpers import (
 from tests.support.users import ANN, BEN
 
 # --- publishing -----------------------------------------------------------------------------------
+
+
+def encode_record(chunk: int, digest: bytes) -> bytes:
+    return chunk.to_bytes(4, "little") + digest
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 1])

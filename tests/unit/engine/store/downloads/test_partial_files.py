@@ -18,6 +18,7 @@ def test_a_former_replica_among_the_partial_files_loses_its_links(root, has_furt
         fill(cache.downloads.begin(version, CHUNK_BYTES), data).close()
         cache.editor.make_directories(version.path, ME)
         link = Path(cache.lookups.user_path(version, ME))
+    (root / ".swarmcache" / "form-2").unlink()
     former.chmod(0o444)
     os.link(former, link)
     if has_further_name:
