@@ -163,7 +163,6 @@ class Agent:
         return threading.get_ident() == self._session_thread
 
     def _workers_for(self, task: ReadPack) -> Workers:
-        """The threads that read a pack."""
         further_threads = min(task.further_threads, self._tree.further_threads_max)
         with self._changed:
             if not further_threads or self._closed:

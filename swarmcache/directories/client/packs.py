@@ -97,7 +97,7 @@ def read_pack(
 def _wait_until_settled(files: list[Entry]) -> None:
     """Sleep until any further write to these files must change their timestamps.
 
-    A second write within one tick of the file server's clock would leave the same marks.
+    A second write within one tick of the file server's clock would leave the same timestamps.
     """
     newest_ns = max((entry.ctime_ns for entry in files), default=0)
     time.sleep(FileVersion(b"", 0, newest_ns).settled_in_s(time.time_ns()))

@@ -59,7 +59,7 @@ _DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _STALE = "it was replaced, but the node that scanned it still saw the old file"
 
-Marks = tuple[int, int, int]  # inode, mtime and ctime of a directory
+DirectoryState = tuple[int, int, int]  # inode, mtime and ctime of a directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ class _Scanner:
         self._listed_inodes: dict[bytes, int] = {}  # of names that may be stale, until examined
         self.files = ScannedFiles(root, task)
         self.records = self.files.records
-        self._directories: list[tuple[bytes, Marks]] = []
+        self._directories: list[tuple[bytes, DirectoryState]] = []
         self._regions = {root.path: Region(root.path, b"")}
         self._linked_directories: list[tuple[Entry, bytes]] = []  # with the real target
         self.orders = Orders()
@@ -167,14 +167,14 @@ class _Scanner:
         """Whether a directory has changed since it was listed, and whether one was replaced."""
         replaced: list[bool] = []  # one item for each directory that has changed
 
-        def check(directories: list[tuple[bytes, Marks]]) -> None:
-            for path, marks in directories:
+        def check(directories: list[tuple[bytes, DirectoryState]]) -> None:
+            for path, state in directories:
                 try:
-                    found = _marks(self._status(path))
+                    found = _state_of(self._status(path))
                 except OSError:
                     found = (0, 0, 0)
-                if found != marks:
-                    replaced.append(found[0] not in (0, marks[0]))
+                if found != state:
+                    replaced.append(found[0] not in (0, state[0]))
 
         for batch in batches(self._directories, NAMES_PER_TASK):
             self._group.submit(check, batch)
@@ -227,7 +227,7 @@ class _Scanner:
                 entry = Entry(name, Kind.DIRECTORY, mtime_ns=_mtime_ns(status), source=source)
                 is_own = self._root.is_own(status.st_uid)
                 self.records.add(replace(entry, mode=mode, group=group, is_own_directory=is_own))
-            self._directories.append((path, _marks(status)))
+            self._directories.append((path, _state_of(status)))
             stale, current = self._read(region, name + b"/" if name else b"", fd, status.st_dev)
 
         for names, refreshed in ((stale, False), (current, True)):
@@ -479,7 +479,7 @@ class _Scanner:
             self._add_region(region)
 
     def _add_region(self, region: Region) -> None:
-        """Scan a linked directory. If that fails, undo its records and link to the original."""
+        """Scan a linked directory. If that fails, remove its entries and link to the original."""
         lists: list[list[Any]] = [
             self.records.unsorted,
             self._directories,
@@ -503,7 +503,7 @@ def _mtime_ns(status: Status) -> int:
     return status.st_mtime_ns if abs(status.st_mtime_ns) < 2**63 else 0
 
 
-def _marks(status: Status) -> Marks:
+def _state_of(status: Status) -> DirectoryState:
     return status.st_ino, status.st_mtime_ns, status.st_ctime_ns
 
 

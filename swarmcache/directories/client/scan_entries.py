@@ -1,7 +1,7 @@
 """Makes the entries of a scan in any order, and hands them out sorted.
 
-A *record* is a byte string: name, NUL, hard link key and encoded entry. Records sort by name, and
-take half the memory of objects.
+Until then each is encoded as one byte string: name, NUL, hard link key and entry. These sort by
+name, and take half the memory of objects.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.directories.client.root import Root
-from swarmcache.directories.workers.operations import FILE, Marks, StatusFields
+from swarmcache.directories.workers.operations import FILE, Fingerprint, StatusFields
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.snapshot import (
     ENTRY_PATH_MAX_BYTES,
@@ -66,7 +66,7 @@ class Status(NamedTuple):
 class ScannedFiles:
     """Makes the entries of regular files: their rights, and what their hard links share.
 
-    It adds them to its ``records``. ``sparse``: see ``Snapshot``.
+    It adds them to ``records``. ``sparse``: see ``Snapshot``.
     """
 
     def __init__(self, root: Root, task: Scan) -> None:
@@ -74,7 +74,7 @@ class ScannedFiles:
         self._task = task
         self._uid = os.geteuid()
         self._known_modes = _KnownModes(task.former)
-        self.records = _ScanRecords(self._known_modes)
+        self.records = _EncodedEntries(self._known_modes)
         self.sparse: dict[bytes, int] = {}
 
     def needs_no_call(self, status: Status) -> bool:
@@ -118,8 +118,8 @@ class ScannedFiles:
     def _rights(self, path: bytes, status: Status) -> Rights:
         """The rights of a file. ``getxattr`` takes no directory descriptor, hence ``/proc``."""
         if may_hide_acl(status.st_mode):
-            marks = (status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino)
-            if (mode := self._known_modes.mode_of(marks, status.st_mode)) is not None:
+            fingerprint = (status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino)
+            if (mode := self._known_modes.mode_of(fingerprint, status.st_mode)) is not None:
                 return Rights(mode, known_group(status.st_gid))
 
         reachable = os.path.join(b"/proc/self/fd/%d" % self._root.fd, path)
@@ -148,9 +148,15 @@ def _file_key(real_path: bytes, status: Status) -> bytes:
 
     It includes the size and times, since Btrfs subvolumes behind one export repeat inode numbers.
     """
-    marks = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    fingerprint = (
+        status.st_dev,
+        status.st_ino,
+        status.st_size,
+        status.st_mtime_ns,
+        status.st_ctime_ns,
+    )
     only_name = real_path if status.st_nlink < 2 else b""
-    return blake3(b"%d %d %d %d %d " % marks + only_name).digest(FILE_KEY_BYTES)
+    return blake3(b"%d %d %d %d %d " % fingerprint + only_name).digest(FILE_KEY_BYTES)
 
 
 class _KnownModes:
@@ -167,14 +173,14 @@ class _KnownModes:
         """``snapshot``: that of the earlier scan; empty if there is none."""
         self._snapshot = snapshot
         self._lock = threading.Lock()
-        self._modes: dict[int, int] | None = None  # by the hash of the marks, to save memory
+        self._modes: dict[int, int] | None = None  # by the hash of the fingerprint, to save memory
 
-    def mode_of(self, marks: Marks, st_mode: int) -> int | None:
+    def mode_of(self, fingerprint: Fingerprint, st_mode: int) -> int | None:
         """The mode for the copy of a file; None if the file is new or has changed."""
         if self._modes is None:
             self._load()
         assert self._modes is not None
-        mode = self._modes.get(hash(marks))
+        mode = self._modes.get(hash(fingerprint))
         # A server with whole seconds may have kept the ctime through a chmod.
         return None if mode is None or mode & ~source_mode(st_mode) else mode
 
@@ -195,8 +201,8 @@ def _is_public_file(st_mode: int) -> bool:
     return stat.S_ISREG(st_mode) and st_mode & _READABLE_BY_ALL == _READABLE_BY_ALL
 
 
-class _ScanRecords:
-    """The records of one scan. Several threads may add to them."""
+class _EncodedEntries:
+    """The encoded entries of one scan. Several threads may add to them."""
 
     def __init__(self, known_modes: _KnownModes) -> None:
         self._known_modes = known_modes
@@ -219,13 +225,13 @@ class _ScanRecords:
         records, others = [], []
         for name, fields in examined:
             st_mode, inode, device, links, uid, size_bytes, _, mtime_ns, ctime_ns, gid = fields
-            marks = (size_bytes, mtime_ns, ctime_ns, inode if stable_inodes else 0)
+            fingerprint = (size_bytes, mtime_ns, ctime_ns, inode if stable_inodes else 0)
             is_ordinary = _is_public_file(st_mode) and links == 1
             in_range = size_bytes <= PACKED_FILE_MAX_BYTES and 0 <= mtime_ns < _TIME_END_NS
             if not (is_ordinary and in_range and device == root_device):
                 mode = None
             elif may_have_acl(st_mode):
-                mode = self._known_modes.mode_of(marks, st_mode)
+                mode = self._known_modes.mode_of(fingerprint, st_mode)
             else:
                 mode = st_mode & 0o777
 
@@ -233,7 +239,7 @@ class _ScanRecords:
                 others.append((name, fields))
             else:
                 rights = (mode, group_of(gid), uid == reader_uid and is_program(mode))
-                entry = Entry(name, file_kind, *marks, st_mode & 0o111 > 0, b"", b"", *rights)
+                entry = Entry(name, file_kind, *fingerprint, st_mode & 0o111 > 0, b"", b"", *rights)
                 records.append(name + separator + _encode(entry))
 
         self.unsorted.extend(records)
@@ -243,7 +249,7 @@ class _ScanRecords:
         return [record[: record.index(0)] for record in self.unsorted]
 
     def take_entries(self, step: Callable[[], object]) -> Iterator[Entry]:
-        """Consume the records in order. Further names of an inode become hard links.
+        """Consume the entries in order. Further names of an inode become hard links.
 
         ``step`` is called now and then, to show that the scan advances. Raises OSError.
         """
@@ -260,7 +266,7 @@ class _ScanRecords:
 
 
 def _entries_of(records: list[bytes], last: bytes, first_names: dict[bytes, bytes]) -> list[Entry]:
-    """Decode sorted records in one call. ``last``: the name before them. Raises OSError."""
+    """Decode sorted entries in one call. ``last``: the name before them. Raises OSError."""
     encoded = []
     for record in records:
         name, _, rest = record.partition(b"\0")

@@ -1,7 +1,7 @@
 """The daemon's end of the session with a client that caches a directory.
 
-The daemon sends *tasks*, such as a scan or the read of a pack, and periodic *ticks* with its
-progress. This module drives ``logic/grants.py``, which decides how long the client may
+The daemon sends tasks, such as a scan or the read of a pack, and a periodic heartbeat (``Tick``)
+with its progress. This module drives ``logic/grants.py``, which decides how long the client may
 read.
 
 The client is not trusted: every size is bounded, and no payload is accepted that was not asked for.
@@ -229,7 +229,7 @@ class ClientChannel:
                 self._silent.set()
 
     def _end(self) -> None:
-        """Mark the session as ended, and fail the open tasks; ``Grants`` ends the reads."""
+        """End the session, and fail the open tasks; ``Grants`` ends the reads."""
         self._ended = True
         self._submit(grants.SessionEnded(self._client_left))
         for pending in self._pending.values():

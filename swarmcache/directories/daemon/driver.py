@@ -363,7 +363,6 @@ class RequestDriver:
         return await self._decode(effect)
 
     async def _decode(self, effect: ev.LoadSnapshot) -> Revised:
-        """Fetch the snapshot if necessary, and decode it."""
         scanned, server = effect.scanned, self._subject.file_server
         version = self._hold_snapshot(scanned)
         async with self._shared.loads[self._user.uid, size_class(scanned.size_bytes)]:

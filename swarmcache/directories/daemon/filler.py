@@ -98,26 +98,29 @@ class Divider:
     async def _choose_versions(self, segments: Mapping[int, Segment]) -> dict[int, FileVersion]:
         """Choose the file version under which to request each segment's pack.
 
-        A pack may have an *alias*, a second version id. The alias is chosen only if this node or a
-        peer has the pack under that id, and none has it under its own.
+        A pack may have a second version id, for nodes that mount the export in another way. That is
+        chosen only if this node or a peer has the pack under that id, and none has it under its
+        own.
         """
         chosen: dict[int, FileVersion] = {}
-        aliases: dict[int, FileVersion] = {}
+        second_ids: dict[int, FileVersion] = {}
         is_here = self.memory.is_on_this_node
         for index, segment in segments.items():
             version = chosen[index] = self.source.pack_version(segment)
-            alias = self.source.pack_alias(segment)
-            if alias is not None and not is_here(version.version_id):
-                if is_here(alias.version_id):
-                    chosen[index] = alias
+            second = self.source.pack_alias(segment)
+            if second is not None and not is_here(version.version_id):
+                if is_here(second.version_id):
+                    chosen[index] = second
                 else:
-                    aliases[index] = alias
+                    second_ids[index] = second
 
-        undecided = [table[index].version_id for index in aliases for table in (chosen, aliases)]
+        undecided = [
+            table[index].version_id for index in second_ids for table in (chosen, second_ids)
+        ]
         held = await self.donors.held_among(undecided)
-        for index, alias in aliases.items():
-            if alias.version_id in held and chosen[index].version_id not in held:
-                chosen[index] = alias
+        for index, second in second_ids.items():
+            if second.version_id in held and chosen[index].version_id not in held:
+                chosen[index] = second
         return chosen
 
     def _wanted(

@@ -1,7 +1,7 @@
 """The packs that a daemon has in memory. A pack is never written to the disk.
 
-A request *holds* a pack from before its download until it is unpacked. After that it is *recent*:
-it stays briefly, so that it need not be assembled from the copy for peers that ask for it next.
+A pack has a reference count from before its download until it is unpacked. Then it stays briefly in
+an LRU cache, so that it need not be assembled from the copy for peers that ask for it next.
 
 Invariant: the tracker hears of each pack that leaves the memory while no copy serves it.
 """
@@ -28,7 +28,7 @@ RECENT_S = 5.0
 
 
 class PackMemory:
-    """The held and the recent packs, by version id.
+    """The packs that requests have references to, and the recently used ones, by version id.
 
     Use it in the event loop; ``find`` and ``is_in_a_copy`` are thread-safe.
     """
@@ -88,7 +88,7 @@ class PackMemory:
     def dropped(self, version_id: VersionId) -> None:
         """Report a replica or pack as gone, unless a request or a copy still has it.
 
-        A recent pack also leaves the memory.
+        A pack in the LRU cache also leaves the memory.
         """
         if self._recent.pop(version_id, None) is not None:
             self._total_bytes -= len(self._packs.pop(version_id).data)
@@ -96,12 +96,12 @@ class PackMemory:
             self._submit(ReplicaDropped(version_id))
 
     def drop_recent(self) -> None:
-        """Keep only the packs that requests hold."""
+        """Empty the LRU cache."""
         for version_id in list(self._recent):
             self.dropped(version_id)
 
     def _let_age(self, version_id: VersionId) -> None:
-        """Make a pack recent, unless it is held or has not arrived."""
+        """Put a pack into the LRU cache, unless it has a reference or has not arrived."""
         if version_id in self._packs and version_id not in self._holds:
             self._recent[version_id] = now_s()
         self._expire()

@@ -180,11 +180,11 @@ class PackTransfers:
         """Unpack some packs, announce their further ids, and release them from memory."""
         pack_ids = [download.served.pack_ids[member] for member in delivery.offsets]
         served_ids = await unpack(delivery)
-        if aliases := [served_id for served_id in served_ids if served_id not in pack_ids]:
+        if second_ids := [served_id for served_id in served_ids if served_id not in pack_ids]:
             if download.served.is_single:  # whose torrent does not wait for the unpacking
-                self._memory.announce(aliases)
+                self._memory.announce(second_ids)
             else:
-                self._submit(events.PacksArrived(aliases))
+                self._submit(events.PacksArrived(second_ids))
 
         for pack_id in pack_ids:
             download.held.remove(pack_id)

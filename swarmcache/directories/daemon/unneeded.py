@@ -1,8 +1,11 @@
 """Decides which entries of a directory a request leaves out of its copy.
 
 A request leaves out the entries that it excludes, and the entries that exceed its quota.
-Such an entry becomes a link to the original. All of a user's jobs share the copy, and in a
-directory that another job has mounted, that link would lead to itself.
+Such an entry becomes a link to the original. All of a user's jobs share the copy.
+
+Example: job A has cached all of ``/data``, and has mounted the copy over the original. Job B
+requests ``/data`` without ``logs/``. A link from the copy's ``logs`` to ``/data/logs`` would lead
+to itself in job A. So ``logs/`` stays in the copy, and B waits if A's request is still running.
 
 Invariant: a request excludes no entry that another request has cached.
 """
@@ -17,7 +20,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from swarmcache.directories.logic.layout import is_unneeded
-from swarmcache.directories.logic.revision import Ration
+from swarmcache.directories.logic.revision import DirectoryQuota
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.source_waits import late
@@ -89,7 +92,7 @@ class Unneeded:
             self._requests.remove(request)
             request.ended.set()
 
-    async def ration_of(self, opened: Open, user: User, root: bytes) -> Ration | None:
+    async def quota_of(self, opened: Open, user: User, root: bytes) -> DirectoryQuota | None:
         """A request's quota, with the cached names that its copy must keep; None without a quota.
 
         Call it inside ``left_out``. Raises LocalError.
@@ -99,10 +102,10 @@ class Unneeded:
 
         block_bytes = self._context.cache.trees.block_bytes()
         if not _may_be_portion(opened):
-            return Ration(opened.quota, root, block_bytes)
+            return DirectoryQuota(opened.quota, root, block_bytes)
 
         cached = await self._context.on_directory(user.uid, root, self._cached_names, root, user)
-        return Ration(opened.quota, root, block_bytes, cached)
+        return DirectoryQuota(opened.quota, root, block_bytes, cached)
 
     def _globs_without_copy(self, root: bytes, globs: list[bytes], user: User) -> list[bytes]:
         """The globs that match none of the user's copies below a source directory. Blocks."""

@@ -2,9 +2,9 @@
 
 Scans, copies, mounts and portions treat these specially. All paths are absolute.
 
-Programs open *lock files* for writing, even if they only read the data. There are two tests for
-them. A copy makes only the certain lock files writable, since each is then private and has no
-checksum. A mount leaves out all that may be one, since that costs only speed.
+Programs open their lock files for writing, even if they only read the data. So there are two tests
+for such files. A copy makes only the certain lock files writable, since each is then private and
+has no checksum. A mount leaves out all that may be one, since that costs only speed.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Counts what overlapping copies share once, and tells what the removal of one would free.
 
+Example: one request caches ``/data`` (10 GB), and another ``/data/train`` (8 GB of those). The
+first copy is charged 10 GB, and the second nothing. Removing the first frees 2 GB, and the second
+then pays for 8 GB.
+
 The shared entries are summed by the set of copies that list them: the regions of a Venn diagram.
 So a copy can leave, and the sizes can be attributed in any order, without reading a snapshot.
 

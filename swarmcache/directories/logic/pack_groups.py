@@ -39,9 +39,9 @@ def pack_group(
 
 
 def reads_of(segments: Sequence[Segment], fragments: Sequence[Fragment]) -> list[list[Fragment]]:
-    """Divide the fragments of a leased range into *reads*: what a client is asked for at a time.
+    """Divide the fragments of a leased range into lists that a client reads at a time.
 
-    Python's cost is per read, so one has several fragments if their files are few and fit one
+    Python's cost is per such read, so one has several fragments if their files are few and fit one
     buffer.
     """
     reads: list[list[Fragment]] = []

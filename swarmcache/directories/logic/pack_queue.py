@@ -1,9 +1,9 @@
 """The packs that a build still lacks, and whether each travels in a group or singly.
 
-The tracker divides a *page* of packs into groups (``engine/logic/tracker/groups.py``), and the
-next page follows when these have ended. A pack that is in no group is a download of its own.
+The tracker divides one batch of packs into groups (``engine/logic/tracker/groups.py``), and the
+next batch follows when these have ended. A pack that is in no group is a download of its own.
 
-Invariant: a missing pack is in exactly one place: a page, a group, or among the single packs.
+Invariant: a missing pack is in exactly one place: a batch, a group, or among the single packs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from swarmcache.engine.logic.groups import MEMBERS_MIN
 from swarmcache.engine.wire.control import LOCATE_MAX
 from swarmcache.engine.wire.snapshot import PACKS_IN_FLIGHT, Snapshot
 
-# Pages are counted from the start of the snapshot, so that all nodes agree on them.
+# Batches are counted from the start of the snapshot, so that all nodes agree on them.
 PAGE_SEGMENTS = LOCATE_MAX
 # The rest of a group that has ended early is divided again, but not for ever.
 DIVISIONS_MAX = 3
@@ -33,7 +33,7 @@ REQUEST_MAX_BYTES = DAEMON_MAX_BYTES // 2  # a request that is stuck leaves half
 REFILL_AT = 0.75  # of the limits of a request
 
 
-class _Page(Struct):
+class _Batch(Struct):
     """The indexes of the missing segments in one range of ``PAGE_SEGMENTS``.
 
     ``divisions``: how often the tracker has divided these segments.
@@ -51,11 +51,11 @@ class PackQueue:
         self.packs = plan.packs
         self._budget = budget
 
-        pages = groupby(sorted(plan.remote), lambda index: index // PAGE_SEGMENTS)
-        self._pages = deque(_Page(list(segments)) for _, segments in pages)
-        self._asking = False  # the tracker's reply about the first page is awaited
+        batches = groupby(sorted(plan.remote), lambda index: index // PAGE_SEGMENTS)
+        self._batches = deque(_Batch(list(segments)) for _, segments in batches)
+        self._asking = False  # the tracker's reply about the first batch is awaited
         self.ask_again_at_s = math.inf
-        self._groups = 0  # how many groups of the first page are under way
+        self._groups = 0  # how many groups of the first batch are under way
         self._grouped: set[int] = set()  # the segments that those groups have yet to deliver
 
         remote = set(plan.remote)
@@ -64,7 +64,7 @@ class PackQueue:
 
     @property
     def done(self) -> bool:
-        return not (self._pages or self._singles or self._filling)
+        return not (self._batches or self._singles or self._filling)
 
     def advance(self, now_s: float) -> list[RequestEffect]:
         """Start whatever may start now."""
@@ -73,23 +73,23 @@ class PackQueue:
         return [*self._ask(), *self._fill_singles()]
 
     def divided(self, event: ev.GroupsFound, now_s: float) -> list[RequestEffect]:
-        """Start the groups of the first page."""
+        """Start the groups of the first batch."""
         self._asking = False
         if event.later:
             self.ask_again_at_s = now_s + ASK_AGAIN_S
             return []
 
-        page = self._pages[0]
+        batch = self._batches[0]
         effects: list[RequestEffect] = []
         for group in event.groups:
-            segments = [page.segments[place] for place in chunks_in(mask_from_bytes(group.packs))]
+            segments = [batch.segments[place] for place in chunks_in(mask_from_bytes(group.packs))]
             self._grouped.update(segments)
             effects.append(ev.FillGroup(self._snapshot, segments, group.split))
         self._groups = len(effects)
 
-        self._singles.extend(index for index in page.segments if index not in self._grouped)
-        page.segments = []
-        page.divisions += 1
+        self._singles.extend(index for index in batch.segments if index not in self._grouped)
+        batch.segments = []
+        batch.divisions += 1
         return effects
 
     def filled(self, index: int) -> None:
@@ -100,10 +100,10 @@ class PackQueue:
             self._budget.give_back(self._filling.pop(index))
 
     def group_ended(self) -> None:
-        """After the last group of a page, the packs that have not arrived return to it."""
+        """After the last group of a batch, the packs that have not arrived return to it."""
         self._groups -= 1
         if not self._groups:
-            self._pages[0].segments = sorted(self._grouped)
+            self._batches[0].segments = sorted(self._grouped)
             self._grouped.clear()
 
     def release(self) -> None:
@@ -113,24 +113,24 @@ class PackQueue:
 
     def check(self) -> None:
         """Assert the invariant, and that every pack will be asked for."""
-        paged = [index for page in self._pages for index in page.segments]
-        missing = [*paged, *self._grouped, *self._singles, *self._filling]
+        batched = [index for batch in self._batches for index in batch.segments]
+        missing = [*batched, *self._grouped, *self._singles, *self._filling]
         assert len(set(missing)) == len(missing), "a pack is wanted twice"
         assert self._filling or not self._singles, "a segment would never be filled"
-        assert self._page_is_busy or not self._pages, "a page would never be divided"
+        assert self._batch_is_busy or not self._batches, "a batch would never be divided"
 
     @property
-    def _page_is_busy(self) -> bool:
+    def _batch_is_busy(self) -> bool:
         return self._asking or self._groups > 0 or self.ask_again_at_s < math.inf
 
     def _ask(self) -> list[RequestEffect]:
-        """Ask the tracker to divide the next page. The packs of an unsuitable page go singly."""
-        while self._pages and not self._page_is_busy:
-            page = self._pages[0]
-            if len(page.segments) >= MEMBERS_MIN and page.divisions < DIVISIONS_MAX:
+        """Ask the tracker to divide the next batch. The packs of an unsuitable batch go singly."""
+        while self._batches and not self._batch_is_busy:
+            batch = self._batches[0]
+            if len(batch.segments) >= MEMBERS_MIN and batch.divisions < DIVISIONS_MAX:
                 self._asking = True
-                return [ev.FindGroups(self._snapshot, page.segments)]
-            self._singles.extend(self._pages.popleft().segments)
+                return [ev.FindGroups(self._snapshot, batch.segments)]
+            self._singles.extend(self._batches.popleft().segments)
         return []
 
     def _fill_singles(self) -> list[RequestEffect]:

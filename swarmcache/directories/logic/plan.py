@@ -45,7 +45,7 @@ class Clearing(Enum):
 
     NONE = "nothing: a rename replaces it"
     LINK = "a link to the original"
-    SKELETON = "a directory whose files are links to the originals"
+    LINK_FARM = "a directory whose files are links to the originals"
 
 
 def route_of(entry: Entry, found: Found) -> Route:
@@ -69,7 +69,7 @@ def clearing_for(entry: Entry, found: Found) -> Clearing:
     if found is Found.NOTHING:
         return Clearing.NONE
     if entry.kind is Kind.DIRECTORY:
-        return Clearing.NONE if found is Found.DIRECTORY else Clearing.SKELETON
+        return Clearing.NONE if found is Found.DIRECTORY else Clearing.LINK_FARM
     in_the_way = found is Found.DIRECTORY or (found is Found.WRITABLE and entry.kind is Kind.FILE)
     return Clearing.LINK if in_the_way else Clearing.NONE
 
@@ -84,9 +84,9 @@ def is_version(entry: Entry | None, version: FileVersion) -> bool:
     if entry is None:
         return False
 
-    marks = (version.size_bytes, version.mtime_ns, version.ctime_ns)
+    fingerprint = (version.size_bytes, version.mtime_ns, version.ctime_ns)
     same_inode = not entry.inode or version.origin_fields.inode == str(entry.inode)
-    return same_inode and marks == (entry.size_bytes, entry.mtime_ns, entry.ctime_ns)
+    return same_inode and fingerprint == (entry.size_bytes, entry.mtime_ns, entry.ctime_ns)
 
 
 def is_on_same_file_system(source: DirectorySource, identity: str) -> bool:

@@ -1,5 +1,8 @@
 """Decides who has made an entry in a user's cache directory: swarmcache or a job.
 
+Example: a request has cached ``x``, and a job replaces it with a result. If a second request then
+updates the directory, it must save that file, whereas it would simply overwrite its own.
+
 Jobs write beside and over their copies, and may give a file any mode, mtime or further name. So
 none of these shows whose it is. An entry is swarmcache's only if a record describes it: the index
 row of a replica, or an entry of a snapshot. In doubt it is the job's.

@@ -1,12 +1,18 @@
-"""Decides which request may change a name that several copies, or single files, share.
+"""Decides which request may change a path that several copies, or single files, share.
 
-A *sighting* says what a scan saw below a root, between the start of the scan and the arrival of its
-snapshot. A *mark* says only that something at or below a path was current at some time. The owner
-of a name is whichever of them is latest. Scans that overlap in time have no order: the one that
-began first may have seen the name last.
+Example: job A requests ``/data`` and scans it at 10:00. Then ``/data/train/x`` changes, and job B
+requests ``/data/train`` and caches the new ``x`` at 10:01. Both copies have the same file on the
+disk. If A is slow and comes to ``x`` at 10:02, it must not write the old one: it scans again.
 
-Invariant: a sighting may change a name only if every other sighting that disagrees on it, and every
-mark on it, ended before its own scan began. So a name never returns to an older state.
+The rule is "last writer wins", by the time at which the source was seen. Two things tell that time:
+
+- A ``ScanResult`` has a snapshot, so it tells exactly what a scan saw at each path. Scans that
+  overlap in time have no order, because the one that began first may have reached the path last.
+- ``ScanHistory.note_current`` stores only that a path was up to date at some time. That is all that
+  is known after a request for a single file, or after a copy was removed.
+
+Invariant: a scan may change a path only if it began after the end of each scan that saw something
+else there, and after each such time. So a path never returns to an older state.
 """
 
 from __future__ import annotations
@@ -22,21 +28,21 @@ from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.values.ids import NO_DIGEST, Digest, DirectoryId
 from swarmcache.values.paths import is_within, with_ancestors
 
-# Beyond this many marks the oldest is merged into one for all paths, which only costs rescans.
-MARKS_MAX = 16384
+# Beyond this many paths, the oldest time counts for all paths, which only costs further scans.
+CURRENT_PATHS_MAX = 16384
 _SOME_DIRECTORY = Entry(b"", Kind.DIRECTORY)
 
 
-class Owner(Enum):
-    """Whose state a name must have, from the view of one sighting."""
+class Winner(Enum):
+    """Which request has seen the latest state of a path, as far as one scan can tell."""
 
-    THIS = "this sighting is the latest, or agrees with the later ones"
+    THIS = "this scan is the latest, or agrees with the later ones"
     LATER = "a scan that began later has seen another state"
     UNKNOWN = "only another scan can tell"
 
 
 @dataclass(frozen=True, eq=False)
-class Sighting:
+class ScanResult:
     """What one scan saw below ``root``, and between which times.
 
     ``whole``: the scan listed everything, so a name that it lacks did not exist. ``digest``
@@ -67,9 +73,10 @@ class Sighting:
 
 @dataclass(frozen=True, slots=True)
 class PassedCheck:
-    """A check that found a copy intact: when it began, and the time of the scan that it used.
+    """A check that found a copy intact, which other requests may reuse.
 
-    ``scanned_s`` is minus infinity unless the check was exact.
+    ``began_s``: when the check began. ``scanned_s``: when the scan began with which it compared
+    every entry; minus infinity after a quick check (``store/checks.py``).
     """
 
     began_s: float
@@ -83,129 +90,134 @@ class PassedCheck:
         return self.began_s > asked_s and self.scanned_s >= oldest_s
 
 
-class Recency:
-    """The sightings and marks on the names of one user. Not thread-safe."""
+class ScanHistory:
+    """What one user's requests have seen of the sources, and when. Not thread-safe."""
 
     def __init__(self) -> None:
-        self.sightings: dict[DirectoryId, Sighting] = {}  # by the id of the copy
-        self._first_seen_s: dict[DirectoryId, float] = {}  # since when its scans have agreed
+        self.scans: dict[DirectoryId, ScanResult] = {}  # by the id of the copy
+        self._first_seen_s: dict[DirectoryId, float] = {}  # when its snapshot was first seen
         self._by_root: PathIndex[DirectoryId] = PathIndex()
-        self.generation = 0  # grows with each change of the sightings
-        self.marked_s = -math.inf  # the latest mark
-        # By path: the time, and the digest of a snapshot that is known to agree.
-        self._marks: OrderedDict[bytes, tuple[float, bytes]] = OrderedDict()
+        self.generation = 0  # grows with each change of ``scans``
+        self.current_s = -math.inf  # the latest time in ``_current``
+        # By path: when it was up to date, and the digest of the snapshot that it then matched.
+        self._current: OrderedDict[bytes, tuple[float, bytes]] = OrderedDict()
         self._everywhere_s = -math.inf
 
-    def add_sighting(self, key: DirectoryId, sighting: Sighting) -> None:
+    def add_scan(self, key: DirectoryId, scan: ScanResult) -> None:
         """Record the latest scan of the copy whose id is ``key``."""
-        if key not in self.sightings or self.sightings[key].digest != sighting.digest:
-            self._first_seen_s[key] = sighting.ended_s
-        self.sightings[key] = sighting
-        self._by_root.add(sighting.root, key)
+        if key not in self.scans or self.scans[key].digest != scan.digest:
+            self._first_seen_s[key] = scan.ended_s
+        self.scans[key] = scan
+        self._by_root.add(scan.root, key)
         self.generation += 1
 
     def withdraw(self, key: DirectoryId) -> None:
-        """Turn the sighting of a removed copy into a mark, since the files that it shared stay."""
-        if (sighting := self.sightings.pop(key, None)) is not None:
+        """Forget the scan of a removed copy, but keep its time: the files that it shared stay."""
+        if (scan := self.scans.pop(key, None)) is not None:
             self.generation += 1
             del self._first_seen_s[key]
-            self._by_root.remove(sighting.root, key)
-            marked_s, digest = self._marks.get(sighting.root, (-math.inf, b""))
-            agrees = digest == sighting.digest or marked_s <= sighting.began_s
-            self.mark(sighting.root, sighting.ended_s, sighting.digest if agrees else NO_DIGEST)
+            self._by_root.remove(scan.root, key)
+            current_s, digest = self._current.get(scan.root, (-math.inf, b""))
+            agrees = digest == scan.digest or current_s <= scan.began_s
+            self.note_current(scan.root, scan.ended_s, scan.digest if agrees else NO_DIGEST)
 
-    def overlapping(self, path: bytes) -> dict[DirectoryId, Sighting]:
-        """The sightings whose root is above, at or below a path."""
-        return {key: self.sightings[key] for key in self._by_root.overlapping(path)}
+    def overlapping(self, path: bytes) -> dict[DirectoryId, ScanResult]:
+        """The scans whose root is above, at or below a path."""
+        return {key: self.scans[key] for key in self._by_root.overlapping(path)}
 
-    def mark(self, path: bytes, at_s: float, digest: Digest = NO_DIGEST) -> None:
-        """Record that something at or below a path was current at ``at_s``.
+    def note_current(self, path: bytes, at_s: float, digest: Digest = NO_DIGEST) -> None:
+        """Record that something at or below a path was up to date at ``at_s``.
 
-        The snapshot with ``digest`` is known to agree, so the mark does not restrict it.
+        Scans that began earlier may then change nothing there. The exception is a scan whose
+        snapshot has this ``digest``, since it would write the same files.
         """
-        if path in self._marks:
-            former_s, _ = self._marks.pop(path)
+        if path in self._current:
+            former_s, _ = self._current.pop(path)
             at_s = max(at_s, former_s)
-        self._marks[path] = (at_s, digest)
-        self.marked_s = max(self.marked_s, at_s)
-        if len(self._marks) > MARKS_MAX:
-            _, (oldest_s, _) = self._marks.popitem(last=False)
+        self._current[path] = (at_s, digest)
+        self.current_s = max(self.current_s, at_s)
+        if len(self._current) > CURRENT_PATHS_MAX:
+            _, (oldest_s, _) = self._current.popitem(last=False)
             self._everywhere_s = max(self._everywhere_s, oldest_s)
 
-    def is_marked(self, path: bytes, after_s: float, digest: Digest) -> bool:
-        """Whether a mark after that time forbids the snapshot with this digest to change a path."""
-        marks = filter(None, map(self._marks.get, with_ancestors(path)))
+    def was_current_after(self, path: bytes, after_s: float, digest: Digest) -> bool:
+        """Whether a path, or a directory above it, was up to date after ``after_s``.
+
+        A time that was recorded with this ``digest`` does not count.
+        """
+        times = filter(None, map(self._current.get, with_ancestors(path)))
         return self._everywhere_s > after_s or any(
-            at_s > after_s and agreeing_digest != digest for at_s, agreeing_digest in marks
+            at_s > after_s and agreeing_digest != digest for at_s, agreeing_digest in times
         )
 
-    def may_copy_target(self, sighting: Sighting, entry: Entry) -> bool:
-        """Whether an entry that was reached through a link out of the directory may replace a link.
+    def may_copy_target(self, scan: ScanResult, entry: Entry) -> bool:
+        """Whether a symbolic link on the disk may be replaced by a copy of its target.
 
-        A parent's copy has put the link there, so it shows whatever is cached of ``entry.source``.
-        A scan that has only confirmed the parent's snapshot has cached nothing later.
+        Say ``/data/a/x`` is a link to ``../b/x``. The copy of ``/data`` has that link. The copy of
+        ``/data/a`` needs a real file there, because the link leads out of it. The link shows
+        whatever is cached of ``/data/b/x``, so it must stay if a request has cached that since this
+        scan began.
+
+        A later scan that has only found its copy unchanged has cached nothing, and does not count.
         """
-        source, began_s = entry.source, sighting.began_s
+        source, began_s = entry.source, scan.began_s
         others = (
             rival
             for key, rival in self.overlapping(source).items()
             if self._first_seen_s[key] > began_s
         )
-        later = [
-            rival for rival in others if rival.digest != sighting.digest and rival.covers(source)
-        ]
+        later = [rival for rival in others if rival.digest != scan.digest and rival.covers(source)]
         if entry.kind is Kind.DIRECTORY:
-            marks = (at_s for path, (at_s, _) in self._marks.items() if is_within(path, source))
-            changed = bool(later) or any(at_s > began_s for at_s in marks)
+            times = (at_s for path, (at_s, _) in self._current.items() if is_within(path, source))
+            changed = bool(later) or any(at_s > began_s for at_s in times)
         else:
             changed = any(
-                _essence(rival.state(source), source) != _essence(entry, source) for rival in later
+                _comparable(rival.state(source), source) != _comparable(entry, source)
+                for rival in later
             )
-        return not (changed or self.is_marked(source, began_s, sighting.digest))
+        return not (changed or self.was_current_after(source, began_s, scan.digest))
 
-    def rivals(self, key: DirectoryId, sighting: Sighting) -> list[Sighting]:
-        """The other sightings that overlap this one and are not certainly older."""
+    def rivals(self, key: DirectoryId, scan: ScanResult) -> list[ScanResult]:
+        """The scans of overlapping copies that ended after this one began, and so may be newer."""
         return [
             other
-            for other_key, other in self.overlapping(sighting.root).items()
-            if other_key != key and other.ended_s > sighting.began_s
+            for other_key, other in self.overlapping(scan.root).items()
+            if other_key != key and other.ended_s > scan.began_s
         ]
 
 
-def owner_among(sighting: Sighting, rivals: list[Sighting], path: bytes) -> Owner:
-    """Decide whose state a path must have, by the rivals that disagree with the sighting on it."""
-    others = [each for each in rivals if each.covers(path) and not _agree(sighting, each, path)]
+def winner_among(scan: ScanResult, rivals: list[ScanResult], path: bytes) -> Winner:
+    """Decide whose state a path must have, by the other scans that saw something else there."""
+    others = [each for each in rivals if each.covers(path) and not _agree(scan, each, path)]
     if not others:
-        return Owner.THIS
-    return (
-        Owner.LATER if any(each.began_s >= sighting.began_s for each in others) else Owner.UNKNOWN
-    )
+        return Winner.THIS
+    return Winner.LATER if any(each.began_s >= scan.began_s for each in others) else Winner.UNKNOWN
 
 
-def latest_directory(sighting: Sighting, rivals: list[Sighting], path: bytes) -> Entry:
+def latest_directory(scan: ScanResult, rivals: list[ScanResult], path: bytes) -> Entry:
     """A directory's mtime and rights by the scan that began last, of those that recorded any."""
-    for each in sorted([sighting, *rivals], key=lambda each: each.began_s, reverse=True):
+    for each in sorted([scan, *rivals], key=lambda each: each.began_s, reverse=True):
         state = each.state(path)
         if state is not None and state.kind is Kind.DIRECTORY and (state.mtime_ns or state.mode):
             return state
     return _SOME_DIRECTORY
 
 
-def _agree(ours: Sighting, theirs: Sighting, path: bytes) -> bool:
-    """Whether the other sighting has no objection to the state that ours saw at a path."""
+def _agree(ours: ScanResult, theirs: ScanResult, path: bytes) -> bool:
+    """Whether writing what our scan saw at a path would undo nothing that theirs saw."""
     our_state, their_state = ours.state(path), theirs.state(path)
     if our_state is not None and our_state.kind is Kind.ORIGINAL:
         return True  # a link to the source is always current
-    if _essence(our_state, path) == _essence(their_state, path):
+    if _comparable(our_state, path) == _comparable(their_state, path):
         return True
     # A link that leaves one directory is a copy of its target there, but a link in a parent.
     for copied, link, parent in ((our_state, their_state, theirs), (their_state, our_state, ours)):
         if copied is not None and copied.source and (link is None or link.kind is Kind.SYMLINK):
-            return _essence(parent.state(copied.source), path) == _essence(copied, path)
+            return _comparable(parent.state(copied.source), path) == _comparable(copied, path)
     return False
 
 
-def _essence(entry: Entry | None, path: bytes) -> tuple[object, ...]:
+def _comparable(entry: Entry | None, path: bytes) -> tuple[object, ...]:
     """What is equal in all snapshots that saw the same state, whatever their roots."""
     if entry is None:
         return ()

@@ -8,7 +8,7 @@ request gets a permit for them before it builds (``site.py``).
 The daemon (``daemon/driver.py``) and the simulator carry out the effects.
 
 Invariants: a copy is answered only if it equals a snapshot whose scan began after the call did,
-less the staleness that is allowed; there is exactly one ``Answer``, and nothing is held by then.
+less the staleness that is allowed; there is exactly one ``Conclude``, and nothing is held by then.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmcache.directories.logic import events as ev
 from swarmcache.directories.logic.events import RequestEffect, RequestEvent, Scanned
 from swarmcache.directories.logic.pack_queue import PackBudget, PackQueue
-from swarmcache.directories.logic.revision import OverQuota, Ration, Revised, Revision
+from swarmcache.directories.logic.revision import DirectoryQuota, OverQuota, Revised, Revision
 from swarmcache.directories.logic.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s
 from swarmcache.engine.logic.node.events import AnswerOriginal
 from swarmcache.engine.logic.node.fetching import FILE_SERVER_WAIT_S
@@ -81,7 +81,7 @@ class Goal:
     ``stale_s``: how long before ``called_s`` the scan may have begun. Nothing is built after
     ``build_until_s``, but until ``until_s`` a complete copy is still found. ``copy``: if false, the
     snapshot is all that is wanted. ``selection``: of a list of files. ``offered``: the snapshot of
-    a prefetch. ``ration``: the room for the copy, if a portion of the directory will do.
+    a prefetch. ``allowed``: the room for the copy, if a portion of the directory will do.
     ``has_originals``: the copy may link to a file that keeps changing, unlike that of a prefix.
     """
 
@@ -92,7 +92,7 @@ class Goal:
     copy: bool = True
     selection: bool = False
     offered: Scanned | None = None
-    ration: Ration | None = None
+    allowed: DirectoryQuota | None = None
     has_originals: bool = True
 
 
@@ -120,13 +120,13 @@ class DirectoryRequest:
         self._has_scan_right = self._scan_runs = False
         self._advanced_s = -math.inf  # when the scan last made progress
 
-        # What failed attempts have taught:
+        # The results of failed attempts:
         self._attempts = 0
         self._failures = 0  # the failed attempts, except those with a snapshot from before the call
         self._careful = False  # the next scan must test which files are readable
         self._previous: Snapshot | None = None
         self._no_room: NoSpace | None = None
-        self._ration = goal.ration
+        self._allowed = goal.allowed
         self._portions = 0  # how many portions were refused for lack of room
 
         # The build:
@@ -252,7 +252,7 @@ class DirectoryRequest:
             self._previous if self.goal.has_originals else None,
             self._failures,
             bool(self._no_room),
-            self._ration,
+            self._allowed,
         )
         return [ev.LoadSnapshot(self._scanned, revision)]
 
@@ -369,16 +369,16 @@ class DirectoryRequest:
     def _try_less(self, error: NoSpace) -> list[RequestEffect]:
         """Retry with a smaller copy after a lack of room, or give up.
 
-        Without a ration there is one retry, which omits the directories behind outward links. With
-        a ration the request tries a portion, and halves it after each refusal.
+        Without a quota there is one retry, which omits the directories behind outward links. With a
+        quota the request tries a portion, and halves it after each refusal.
         """
-        if self._ration is None or self._revised is None:
+        if self._allowed is None or self._revised is None:
             if self._no_room:
                 return self._finish(error)
             self._no_room = error
             return self._release()
 
-        quota = self._ration.quota
+        quota = self._allowed.quota
         has_tried_portion = quota.whole_max_bytes == 0
         self._portions += has_tried_portion
         if self._portions == PORTIONS_MAX or not quota.portion_bytes:
@@ -386,7 +386,7 @@ class DirectoryRequest:
             return self._finish(OverQuota(size_bytes) if size_bytes else error)
 
         portion_bytes = quota.portion_bytes // 2 if has_tried_portion else quota.portion_bytes
-        self._ration = replace(self._ration, quota=Quota(0, portion_bytes, quota.subtrees_max))
+        self._allowed = replace(self._allowed, quota=Quota(0, portion_bytes, quota.subtrees_max))
         return self._release()
 
     def _scan_again(self, error: SourceChanged) -> list[RequestEffect]:
@@ -414,9 +414,7 @@ class DirectoryRequest:
 
     def _handle_releasing(self, event: RequestEvent, now_s: float) -> list[RequestEffect]:
         """Wait for ``Released``. Then answer, or begin the next attempt."""
-        if isinstance(
-            event, ev.OperationFailed
-        ):  # operations are cancelled, so the request is withdrawn
+        if isinstance(event, ev.OperationFailed):  # with all cancelled, only a withdrawal fails
             self._outcome = self._outcome or ev.Conclude(event.error)
         if not isinstance(event, ev.Released):
             return []

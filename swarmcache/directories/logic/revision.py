@@ -1,12 +1,13 @@
 """Chooses the entries of a snapshot that become links to the original instead of copies.
 
-A ``Revision`` gives up the entries that keep changing or failing. If the whole directory does not
+An entry becomes such a link if it keeps changing or failing. If the whole directory does not
 fit, only a *portion* is cached. Its entries are taken whole, in a fixed order, up to the first that
 does not fit. If that is a directory, its entries are taken in the same way. So only the directories
 on one path have links to originals, and each of the others can be one mount. The order is mostly
 that of the snapshot, which keeps most packs equal to those of the whole directory.
 
-A *subtree* is a file or a whole subdirectory that the portion takes or leaves out.
+Example: a job has room for 3 GB of ``a/`` (2 GB), ``b/`` (2 GB) and ``c/`` (2 GB). It gets all of
+``a/``, half of the entries of ``b/``, and a link for each other entry of ``b/`` and for ``c/``.
 
 Invariants: a smaller quota yields a subset of a larger one's portion, so nodes with different disks
 can exchange what they have. Nothing that is cached already is left out.
@@ -75,7 +76,7 @@ class Revised(Struct, frozen=True):
     is_portion: bool = False
 
 
-class Ration(Struct, frozen=True):
+class DirectoryQuota(Struct, frozen=True):
     """A quota for the directory ``root``, in which the ``cached`` names have copies already.
 
     ``block_bytes``: the block size of the cache.
@@ -88,12 +89,12 @@ class Ration(Struct, frozen=True):
 
 
 class Revision(Struct, frozen=True):
-    """What earlier attempts have taught a request.
+    """The changes that a request makes to a snapshot before it builds, after its earlier attempts.
 
     ``originals``: the entries that were given up so far. ``omit``: they are left out, not linked.
     ``previous``: the snapshot of the attempt that has failed, and ``failures`` how many have.
     ``no_room``: the copy did not fit, so the directories behind links out of it are given up.
-    ``ration``: of a request that gives up a part of the directory instead.
+    ``allowed``: the quota of a request that caches a portion instead.
     """
 
     originals: Mapping[bytes, str]
@@ -101,7 +102,7 @@ class Revision(Struct, frozen=True):
     previous: Snapshot | None
     failures: int
     no_room: bool
-    ration: Ration | None = None
+    allowed: DirectoryQuota | None = None
 
     def apply(self, data: bytes, digest: Digest) -> Revised:
         """Decode and revise a snapshot. Slow. Raises BadMessage, SourceChanged, OverQuota.
@@ -122,14 +123,14 @@ class Revision(Struct, frozen=True):
                 originals[entry.name] = "the cache has no room for its target"
         revised = with_originals(scanned, originals, omit=self.omit) if originals else scanned
 
-        part = _portion_of(revised, self.ration) if self.ration else None
+        part = _portion_of(revised, self.allowed) if self.allowed else None
         return Revised(scanned, part or revised, originals, is_portion=part is not None)
 
 
-def _portion_of(snapshot: Snapshot, ration: Ration) -> Snapshot | None:
+def _portion_of(snapshot: Snapshot, allowed: DirectoryQuota) -> Snapshot | None:
     """The part of a snapshot that a quota allows; None for all of it. Raises OverQuota."""
-    quota = ration.quota
-    size_bytes = whole_bytes(snapshot, ration.block_bytes)
+    quota = allowed.quota
+    size_bytes = whole_bytes(snapshot, allowed.block_bytes)
     if quota.whole_max_bytes is None or size_bytes <= quota.whole_max_bytes:
         return None
     if not snapshot.size_bytes:
@@ -137,7 +138,7 @@ def _portion_of(snapshot: Snapshot, ration: Ration) -> Snapshot | None:
     if not quota.portion_bytes:
         raise OverQuota(snapshot.size_bytes)
 
-    mtimes_ns = left_out(snapshot, ration.root, quota, ration.cached, ration.block_bytes)
+    mtimes_ns = left_out(snapshot, allowed.root, quota, allowed.cached, allowed.block_bytes)
     if mtimes_ns is None:
         raise OverQuota(snapshot.size_bytes)
     if not mtimes_ns:

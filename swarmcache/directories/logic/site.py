@@ -7,13 +7,13 @@ whole argument.
 Invariant: a file is shared only if root and the user have seen the same state of it at the same
 real path.
 
-A *lot* is the files of one segment of a site copy, as they were written. A *loan* is the part of a
-lot that a copy has links to; for the site copy itself that is the whole lot. Every copy counts all
-its entries, and gets a discount for what another copy pays for. So the charge moves on to the
-users' copies when the site copy is updated or removed.
+Example: root has cached 10 GB, and Ann's and Bob's copies are hard links to all of it. Each of the
+three counts 10 GB, but Ann and Bob get a discount for what root pays. If root's copy is updated or
+removed, Ann pays, and only Bob keeps his discount. This is computed for each segment of a site
+copy.
 
-Invariant: together, the copies pay for each lot at least what their links keep on the disk, and at
-most the whole lot.
+Invariant: together, the copies pay for each such segment at least what their links keep on the
+disk, and at most the whole segment.
 """
 
 from __future__ import annotations
@@ -80,13 +80,13 @@ def permitted(permit: bytes, key: bytes, indexes: Sequence[int]) -> set[int]:
     return {index for index, is_readable in zip(indexes, verdicts, strict=True) if is_readable}
 
 
-class Lot(Struct, array_like=True, frozen=True, gc=False):
-    """The small files of one segment of the site copy whose id is ``lender``.
+class SiteSegment(Struct, array_like=True, frozen=True, gc=False):
+    """The small files of one segment of the site copy whose id is ``site_id``.
 
     ``token`` tells them from files that were written later, with the same names and content.
     """
 
-    lender: DirectoryId
+    site_id: DirectoryId
     token: bytes
     size_bytes: int
     files: int
@@ -96,94 +96,98 @@ class Lot(Struct, array_like=True, frozen=True, gc=False):
         return Size(self.size_bytes, self.files, self.files)
 
 
-class Loan(Struct, array_like=True, frozen=True, gc=False):
-    """The files of a lot that one segment of a copy has links to."""
+class SiteLinks(Struct, array_like=True, frozen=True, gc=False):
+    """The files of a ``SiteSegment`` to which one segment of a copy has hard links.
 
-    lot: Lot
+    For the site copy itself, that is all of them.
+    """
+
+    site_segment: SiteSegment
     size_bytes: int
     files: int
 
     @classmethod
-    def whole(cls, lot: Lot) -> Loan:
-        return cls(lot, lot.size_bytes, lot.files)
+    def whole(cls, site_segment: SiteSegment) -> SiteLinks:
+        return cls(site_segment, site_segment.size_bytes, site_segment.files)
 
     @property
     def size(self) -> Size:
         return Size(self.size_bytes, self.files, self.files)
 
 
-def total_of(loans: Iterable[Loan]) -> Size:
-    return sum((loan.size for loan in loans), NOTHING)
+def total_of(site_links: Iterable[SiteLinks]) -> Size:
+    return sum((linked.size for linked in site_links), NOTHING)
 
 
-class Ledger:
-    """The loans of the copies on one disk, by directory id."""
+class SiteAccounts:
+    """The ``SiteLinks`` of the copies on one disk, and the discounts that follow from them."""
 
     def __init__(self) -> None:
-        self._loans: dict[DirectoryId, Sequence[Loan]] = {}
-        self._lenders: dict[DirectoryId, frozenset[DirectoryId]] = {}  # by borrower
-        self._standing: dict[DirectoryId, Size] | None = (
-            None  # the result of ``standing_discounts``
-        )
+        self._site_links: dict[DirectoryId, Sequence[SiteLinks]] = {}
+        self._site_ids: dict[DirectoryId, frozenset[DirectoryId]] = {}
+        self._standing: dict[DirectoryId, Size] | None = None  # see ``standing_discounts``
 
-    def enter(self, directory_id: DirectoryId, loans: Sequence[Loan]) -> list[DirectoryId]:
-        """Replace the loans of a copy, and return the copies whose discounts may have changed.
+    def enter(
+        self, directory_id: DirectoryId, site_links: Sequence[SiteLinks]
+    ) -> list[DirectoryId]:
+        """Replace the links of a copy, and return the copies whose discounts may have changed.
 
-        A copy that is gone has no loans.
+        A copy that is gone has no links.
         """
-        if loans == self._loans.get(directory_id, []):
+        if site_links == self._site_links.get(directory_id, []):
             return []
 
         self._standing = None
-        if loans:
-            self._loans[directory_id] = loans
-            lenders = frozenset(loan.lot.lender for loan in loans)
-            self._lenders[directory_id] = lenders - {directory_id}
+        if site_links:
+            self._site_links[directory_id] = site_links
+            site_ids = frozenset(linked.site_segment.site_id for linked in site_links)
+            self._site_ids[directory_id] = site_ids - {directory_id}
         else:
-            self._loans.pop(directory_id, None)
-            self._lenders.pop(directory_id, None)
-        return [directory_id, *self._loans]
+            self._site_links.pop(directory_id, None)
+            self._site_ids.pop(directory_id, None)
+        return [directory_id, *self._site_links]
 
-    def lenders_of(self, directory_id: DirectoryId) -> frozenset[DirectoryId]:
+    def site_copies_of(self, directory_id: DirectoryId) -> frozenset[DirectoryId]:
         """The site copies whose files a copy has links to. They may be gone."""
-        return self._lenders.get(directory_id, frozenset())
+        return self._site_ids.get(directory_id, frozenset())
 
     def borrowers_of(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
         """The copies that have links to files of these site copies."""
         wanted = set(directory_ids)
-        return [borrower for borrower, lenders in self._lenders.items() if lenders & wanted]
+        return [linking_id for linking_id, site_ids in self._site_ids.items() if site_ids & wanted]
 
     def discounts(self, rank: Rank[DirectoryId]) -> dict[DirectoryId, Size]:
-        """For each copy, the part of its loans that copies of a higher rank pay for."""
-        return _discounts(self._loans, rank)
+        """For each copy, the part of its linked files that copies of a higher rank pay for."""
+        return _discounts(self._site_links, rank)
 
     def standing_discounts(self) -> dict[DirectoryId, Size]:
-        """``discounts`` if the site copies pay first, and then the oldest borrowers."""
+        """``discounts`` if the site copies pay first, and then the oldest of the others."""
         if self._standing is None:
-            self._standing = self.discounts(lambda key: not self._lenders[key])
+            self._standing = self.discounts(lambda key: not self._site_ids[key])
         return self._standing
 
-    def paid_by_others(self, directory_id: DirectoryId, loans: Sequence[Loan]) -> Size:
-        """The part of a copy's loans, present or planned, that stays on the disk without it."""
-        if not loans:
+    def paid_by_others(self, directory_id: DirectoryId, site_links: Sequence[SiteLinks]) -> Size:
+        """The part of a copy's linked files, present or planned, that stays without the copy."""
+        if not site_links:
             return NOTHING
-        with_copy = {**self._loans, directory_id: loans}
+        with_copy = {**self._site_links, directory_id: site_links}
         return _discounts(with_copy, lambda key: key != directory_id)[directory_id]
 
 
 def _discounts(
-    loans: Mapping[DirectoryId, Sequence[Loan]], rank: Rank[DirectoryId]
+    site_links: Mapping[DirectoryId, Sequence[SiteLinks]], rank: Rank[DirectoryId]
 ) -> dict[DirectoryId, Size]:
-    """Compute the discounts: by rank, each copy pays for its loans until the lot is paid for.
+    """Compute the discounts: by rank, each copy pays for its links until the segment is paid for.
 
-    Two partial loans may be of different files, so neither can be taken to include the other.
+    Two copies may link to different files of a segment, so neither can be taken to include the
+    other.
     """
-    unpaid: dict[Lot, Size] = {}
-    discounts = dict.fromkeys(loans, NOTHING)
-    for key in sorted(loans, key=rank, reverse=True):
-        for loan in loans[key]:
-            left = unpaid.get(loan.lot, loan.lot.size)
-            paid = loan.size.at_most(left)
-            unpaid[loan.lot] = left - paid
-            discounts[key] += loan.size - paid
+    unpaid: dict[SiteSegment, Size] = {}
+    discounts = dict.fromkeys(site_links, NOTHING)
+    for key in sorted(site_links, key=rank, reverse=True):
+        for linked in site_links[key]:
+            left = unpaid.get(linked.site_segment, linked.site_segment.size)
+            paid = linked.size.at_most(left)
+            unpaid[linked.site_segment] = left - paid
+            discounts[key] += linked.size - paid
     return discounts

@@ -1,7 +1,11 @@
 """Decides what a request does to one name in a job's view (``values/views.py``).
 
-It is a three-way merge of what the job was *given*, what is *found* there now, and what the shared
-copy has.
+Example: ``run --data`` has put ``a`` and ``b`` into a job's view. The job edits ``a``, both files
+change at the source, and the job requests the directory again. Then ``b`` is replaced. The edited
+``a`` stays, and is reported as a conflict.
+
+This is a three-way merge. Its base is the entry that the daemon has put into the view (``Given``),
+and its two sides are the entry that is there now and that of the shared copy.
 
 Invariant: what the job has written is never replaced or removed.
 """
@@ -12,7 +16,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Version(NamedTuple):
+class EntryVersion(NamedTuple):
     """One state of a file or symbolic link."""
 
     inode: int
@@ -33,12 +37,12 @@ class Given(NamedTuple):
     source: int
 
     @property
-    def in_view(self) -> Version:
-        return Version(self.inode, self.size_bytes, self.mtime_ns)
+    def in_view(self) -> EntryVersion:
+        return EntryVersion(self.inode, self.size_bytes, self.mtime_ns)
 
     @property
-    def shared(self) -> Version:
-        return Version(self.source, self.size_bytes, self.mtime_ns)
+    def shared(self) -> EntryVersion:
+        return EntryVersion(self.source, self.size_bytes, self.mtime_ns)
 
     @property
     def is_hard_link(self) -> bool:
@@ -46,7 +50,7 @@ class Given(NamedTuple):
 
 
 # Stands for every directory, whose size and times say nothing about its origin.
-DIRECTORY = Version(0, -1, 0)
+DIRECTORY = EntryVersion(0, -1, 0)
 GIVEN_DIRECTORY = Given(*DIRECTORY, source=0)
 
 
@@ -58,7 +62,7 @@ class Step(Enum):
     CONFLICT = auto()  # keep the job's change, although it hides a newer original, or removes one
 
 
-def step_for(given: Given | None, found: Version | None, shared: Version | None) -> Step:
+def step_for(given: Given | None, found: EntryVersion | None, shared: EntryVersion | None) -> Step:
     """The step for one name. None stands for an entry that does not exist."""
     was_in_view = given.in_view if given else None
     was_shared = given.shared if given else None
@@ -73,5 +77,5 @@ def step_for(given: Given | None, found: Version | None, shared: Version | None)
     return Step.KEEP if found == shared == DIRECTORY else Step.CONFLICT
 
 
-def _version(state: Version | None) -> tuple[int, int] | None:
+def _version(state: EntryVersion | None) -> tuple[int, int] | None:
     return state and (state.size_bytes, state.mtime_ns)

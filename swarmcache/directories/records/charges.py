@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 from swarmcache.directories.logic.indexes import PathIndex
 from swarmcache.directories.logic.overlaps import NOTHING, Overlaps, Rank, Size
-from swarmcache.directories.logic.site import Ledger
+from swarmcache.directories.logic.site import SiteAccounts
 from swarmcache.directories.records.record import (
     CachedDirectory,
     Listing,
@@ -50,7 +50,7 @@ def entry_bytes(entry: Entry, record: Record, block_bytes: int, *, replica: bool
 
 
 @dataclass(eq=False)
-class Sharer:
+class ChargedSnapshot:
     """One snapshot of a copy, which may share entries with other copies.
 
     ``replicas``: the names of the entries that are stored as replicas.
@@ -67,21 +67,21 @@ class Sharer:
     def __post_init__(self) -> None:
         self.directory_id = self.record.directory_id
 
-    def may_borrow(self, entry: Entry) -> bool:
-        """Whether an entry may be part of a loan, and so must get no second discount."""
-        loans = self.record.loans
-        return bool(loans) and entry.packed and self.listing.index_of(entry.name) in loans
+    def may_be_site_file(self, entry: Entry) -> bool:
+        """Whether an entry may be a site copy's file, and so must get no second discount."""
+        site_links = self.record.site_links
+        return bool(site_links) and entry.packed and self.listing.index_of(entry.name) in site_links
 
 
 @dataclass(frozen=True)
-class Common:
+class CommonEntries:
     """What one snapshot has in common with the overlapping copies, ``others``.
 
     ``sizes`` maps a set of those copies to the size of the entries that exactly they have too.
     """
 
-    others: Sequence[Sharer]
-    sizes: dict[frozenset[Sharer], Size]
+    others: Sequence[ChargedSnapshot]
+    sizes: dict[frozenset[ChargedSnapshot], Size]
 
     @property
     def total(self) -> Size:
@@ -147,12 +147,12 @@ class Charges:
         self.block_bytes = block_bytes
         self._joining = threading.Lock()  # held during I/O, and taken before ``_lock``
         self._lock = threading.Lock()
-        self._sharers: dict[DirectoryId, Sharer] = {}
-        self._waiting: dict[DirectoryId, Sharer] = {}  # for ``settle``
-        self._by_root: defaultdict[User, PathIndex[Sharer]] = defaultdict(PathIndex)
+        self._sharers: dict[DirectoryId, ChargedSnapshot] = {}
+        self._waiting: dict[DirectoryId, ChargedSnapshot] = {}  # for ``settle``
+        self._by_root: defaultdict[User, PathIndex[ChargedSnapshot]] = defaultdict(PathIndex)
         self._stale: set[DirectoryId] = set()  # the copies that ``usage`` must count again
         self._overlaps = Overlaps(self._stale)
-        self._ledger = Ledger()
+        self._site_accounts = SiteAccounts()
         self._totals = Totals()
 
     # --- reading --------------------------------------------------------------------------------
@@ -160,25 +160,25 @@ class Charges:
     def of(self, records: Sequence[Record], rank: Rank[DirectoryId] | None = None) -> list[Size]:
         """The charge of each record's copy. With ``rank``, the highest pays for what is shared."""
         with self._lock:
-            lent = self._ledger.standing_discounts()
-            if rank is not None and any(record.directory_id in lent for record in records):
-                lent = self._ledger.discounts(rank)
-            return [self._charge(record, lent, rank) for record in records]
+            discounts = self._site_accounts.standing_discounts()
+            if rank is not None and any(record.directory_id in discounts for record in records):
+                discounts = self._site_accounts.discounts(rank)
+            return [self._charge(record, discounts, rank) for record in records]
 
     def _charge(
         self,
         record: Record,
-        lent: Mapping[DirectoryId, Size],
+        discounts: Mapping[DirectoryId, Size],
         rank: Rank[DirectoryId] | None = None,
     ) -> Size:
         key = record.directory_id
         size = self._whole(record, key) - self._overlaps.discount(key, rank)
-        return size - lent[key] if key in lent else size
+        return size - discounts[key] if key in discounts else size
 
     def usage(self) -> list[Usage]:
         """Each user's total. Only the copies that have changed or are busy are counted again."""
         with self._lock:
-            lent = self._ledger.standing_discounts()
+            discounts = self._site_accounts.standing_discounts()
             for key in list(self._stale):
                 cached = self._copies.get(key)
                 if cached is None or not cached.busy:  # before its record is read
@@ -187,7 +187,7 @@ class Charges:
                     self._totals.set(key, "", NOTHING)
                 else:
                     self._totals.set(
-                        key, cached.record.user.name, self._charge(cached.record, lent)
+                        key, cached.record.user.name, self._charge(cached.record, discounts)
                     )
             return self._totals.usage()
 
@@ -200,29 +200,29 @@ class Charges:
 
     def exclusive(self, record: Record) -> Size:
         """The part of a copy that no other has."""
-        key, on_loan = record.directory_id, self.on_loan(record)
+        key, of_other_users = record.directory_id, self.of_other_users(record)
         with self._lock:
-            return self._whole(record, key) - self._overlaps.shared(key) - on_loan
+            return self._whole(record, key) - self._overlaps.shared(key) - of_other_users
 
     def shared(self, record: Record) -> Size:
         """The part of a copy that other copies of its user have too."""
         with self._lock:
             return self._overlaps.shared(record.directory_id)
 
-    def on_loan(self, record: Record) -> Size:
+    def of_other_users(self, record: Record) -> Size:
         """The part of a copy, present or planned, that copies of other users have too."""
         with self._lock:
-            return self._ledger.paid_by_others(record.directory_id, record.all_loans)
+            return self._site_accounts.paid_by_others(record.directory_id, record.all_site_links)
 
-    def lenders_of(self, directory_id: DirectoryId) -> Set[DirectoryId]:
+    def site_copies_of(self, directory_id: DirectoryId) -> Set[DirectoryId]:
         """The ids of the site copies whose files a copy has links to."""
         with self._lock:
-            return self._ledger.lenders_of(directory_id)
+            return self._site_accounts.site_copies_of(directory_id)
 
     def borrowers_of(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
         """The ids of the copies that have links to files of these."""
         with self._lock:
-            return self._ledger.borrowers_of(directory_ids)
+            return self._site_accounts.borrowers_of(directory_ids)
 
     def _whole(self, record: Record, key: DirectoryId) -> Size:
         """The size of a copy before discounts.
@@ -250,28 +250,32 @@ class Charges:
             record.added_bytes, record.added_inodes = added.size_bytes, added.inodes
             self._stale.add(record.directory_id)
 
-    def inherit(self, record: Record) -> None:
+    def count_shared(self, record: Record) -> None:
         """Let an unfinished copy count the shared entries itself, since another copy leaves.
 
         That one may have written them, and they stay on the disk.
         """
         with self._lock:
-            inherited = self._whole(record, record.directory_id) - _counted(record)
-            record.stored_bytes += inherited.size_bytes
-            record.inodes += inherited.inodes
+            shared = self._whole(record, record.directory_id) - _counted(record)
+            record.stored_bytes += shared.size_bytes
+            record.inodes += shared.inodes
             self._stale.add(record.directory_id)
 
     def expect(self, record: Record, listing: Listing) -> None:
         """Register a copy from an earlier run. Its overlaps are charged fully until ``settle``."""
-        self.update_loans(record)
+        self.update_site_links(record)
         self.note_changed(record.directory_id)
         if record.scope is not Scope.EXTRACTION and (record.complete or record.planned):
-            self._waiting[record.directory_id] = Sharer(record, listing, set(record.large_files))
+            self._waiting[record.directory_id] = ChargedSnapshot(
+                record, listing, set(record.large_files)
+            )
 
-    def update_loans(self, record: Record) -> None:
-        """Enter the changed lots or loans of a copy's current record in the ledger."""
+    def update_site_links(self, record: Record) -> None:
+        """Enter what a copy's current record shares with site copies, after that has changed."""
         with self._lock:
-            self._stale.update(self._ledger.enter(record.directory_id, record.all_loans))
+            self._stale.update(
+                self._site_accounts.enter(record.directory_id, record.all_site_links)
+            )
 
     def settle(self) -> None:
         """After a restart, stop charging twice for the files that nested copies share.
@@ -288,7 +292,9 @@ class Charges:
                         self._add(sharer, common)
 
     @contextmanager
-    def joining(self, sharer: Sharer, common: Common) -> Iterator[Callable[[], None]]:
+    def joining(
+        self, sharer: ChargedSnapshot, common: CommonEntries
+    ) -> Iterator[Callable[[], None]]:
         """Yield a function that replaces the former snapshot of a busy copy, and does no I/O.
 
         ``common`` is from ``compare``, which is repeated if another copy has joined since.
@@ -298,7 +304,7 @@ class Charges:
             with self._lock:
                 self._waiting.pop(sharer.directory_id, None)
                 self._add(sharer, common)
-            self.update_loans(sharer.record)
+            self.update_site_links(sharer.record)
 
         with self._joining:
             if not set(self._overlapping(sharer)) <= set(common.others):
@@ -309,10 +315,10 @@ class Charges:
         """Forget a removed copy, so that the remaining copies pay for what it shared."""
         with self._lock:
             self._waiting.pop(directory_id, None)
-            self._stale.update(self._ledger.enter(directory_id, []))
+            self._stale.update(self._site_accounts.enter(directory_id, []))
             self._remove(directory_id)
 
-    def _add(self, sharer: Sharer, common: Common) -> None:
+    def _add(self, sharer: ChargedSnapshot, common: CommonEntries) -> None:
         """Enter a snapshot and its overlaps, in place of the copy's former one. Needs ``_lock``."""
         key = sharer.directory_id
         self._remove(key)
@@ -332,27 +338,33 @@ class Charges:
 
     # --- comparing snapshots --------------------------------------------------------------------
 
-    def compare(self, sharer: Sharer) -> Common:
+    def compare(self, sharer: ChargedSnapshot) -> CommonEntries:
         """Find the entries that a snapshot shares with the user's other copies.
 
         Reads only the segments below the roots of the copies that overlap this one.
         """
         others, root, listing = self._overlapping(sharer), sharer.record.root, sharer.listing
-        by_segment: defaultdict[int, list[Sharer]] = defaultdict(list)
+        by_segment: defaultdict[int, list[ChargedSnapshot]] = defaultdict(list)
         for other in others:
             for index in listing.indexes_below(sharer.record.name_of(other.record.root) or b""):
                 by_segment[index].append(other)
-        sizes: defaultdict[frozenset[Sharer], Size] = defaultdict(Size)
+        sizes: defaultdict[frozenset[ChargedSnapshot], Size] = defaultdict(Size)
 
         for index in sorted(by_segment):
-            entries = (own for own in listing.segment(index).values() if not sharer.may_borrow(own))
+            entries = (
+                own for own in listing.segment(index).values() if not sharer.may_be_site_file(own)
+            )
             costs = {root + b"/" + entry.name: self._cost(sharer, entry) for entry in entries}
-            listed_by: defaultdict[bytes, list[Sharer]] = defaultdict(list)
+            listed_by: defaultdict[bytes, list[ChargedSnapshot]] = defaultdict(list)
             for other in by_segment[index]:
                 prefix = other.record.root + b"/"
                 for path, cost in costs.items():
                     entry = path.startswith(prefix) and other.listing.get(path[len(prefix) :])
-                    if entry and not other.may_borrow(entry) and self._cost(other, entry) == cost:
+                    if (
+                        entry
+                        and not other.may_be_site_file(entry)
+                        and self._cost(other, entry) == cost
+                    ):
                         listed_by[path].append(other)
 
             counts = Counter(
@@ -360,15 +372,15 @@ class Charges:
             )
             for (sharers, (size_bytes, small)), count in counts.items():
                 sizes[sharers] += Size(count * size_bytes, count, count * small)
-        return Common(others, dict(sizes))
+        return CommonEntries(others, dict(sizes))
 
-    def _cost(self, sharer: Sharer, entry: Entry) -> tuple[int, bool]:
+    def _cost(self, sharer: ChargedSnapshot, entry: Entry) -> tuple[int, bool]:
         """The bytes that an entry counts for, and whether it is a small file."""
         replica = entry.name in sharer.replicas
         size_bytes = entry_bytes(entry, sharer.record, self.block_bytes, replica=replica)
         return size_bytes, entry.kind is Kind.FILE and not replica
 
-    def _overlapping(self, sharer: Sharer) -> list[Sharer]:
+    def _overlapping(self, sharer: ChargedSnapshot) -> list[ChargedSnapshot]:
         with self._lock:
             found = self._by_root[sharer.record.user].overlapping(sharer.record.root)
         return [other for other in found if other.directory_id != sharer.directory_id]

@@ -1,10 +1,11 @@
-"""The record of what the daemon has put into a view (``values/views.py``).
+"""A view's ledger: the list of what the daemon has put into it (``values/views.py``).
 
 It tells those entries from the job's. Each request adds one file to the view's top directory,
 and a later file overrides the earlier ones. An entry that no file lists counts as the job's.
 
-A request writes its file as a *draft* before its new directories appear. If the daemon dies then,
-those may or may not be there, so only the search for a killed job's files reads a draft.
+A request writes its file under ``PENDING_NAME`` before its new directories appear. If the daemon
+dies then, those may or may not be there, so only the search for a killed job's files reads that
+file.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from swarmcache.values.batches import batches
 from swarmcache.values.paths import is_below
 
 GIVEN_PREFIX = b".swarmcache-given-"
-DRAFT_NAME = GIVEN_PREFIX + b"draft"
+PENDING_NAME = GIVEN_PREFIX + b"draft"
 # The user can put any file there, and the daemon reads them. This is about ten million entries.
 _READ_MAX_BYTES = 1 << 30
 _OPEN = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY | os.O_NONBLOCK
@@ -101,12 +102,12 @@ def _stamp_of(number: int, view_fd: int) -> tuple[int, int] | None:
     return None
 
 
-def read_given(view_fd: int, *, with_draft: bool = False) -> Ledger:
+def read_given(view_fd: int, *, with_pending: bool = False) -> Ledger:
     """The entries of all readable files of a view. Raises OSError."""
     ledger: Ledger = {}
     left_bytes = _READ_MAX_BYTES
     names = list(map(_name_of, sorted(_numbers(view_fd))))
-    for name in [*names, DRAFT_NAME] if with_draft else names:
+    for name in [*names, PENDING_NAME] if with_pending else names:
         with (
             suppress(OSError, msgspec.DecodeError),
             open(open_within(name, _OPEN, view_fd), "rb") as file,

@@ -107,18 +107,18 @@ class CopyTable:
                 return record
         return None
 
-    def twin_ids(self, user: User, path: bytes) -> Iterator[VersionId]:
+    def extra_link_ids(self, user: User, path: bytes) -> Iterator[VersionId]:
         """Yield the replicas of other paths that the user's copies have hard-linked at a path."""
         for cached in self.covering(user, path):
             record = cached.record
-            if version_id := record.twins.get(record.name_of(path) or b""):
+            if version_id := record.extra_links.get(record.name_of(path) or b""):
                 yield version_id
 
-    def twins_of(self, version_id: VersionId) -> Iterator[tuple[User, bytes]]:
+    def extra_links_of(self, version_id: VersionId) -> Iterator[tuple[User, bytes]]:
         """Yield the user and path of each further hard link that a copy has made to a replica."""
         for cached in list(self.by_id.values()):
             record = cached.record
-            for name, linked_id in list(record.twins.items()):
+            for name, linked_id in list(record.extra_links.items()):
                 if linked_id == version_id:
                     yield record.user, record.path_of(name)
 
@@ -133,8 +133,8 @@ class CopyTable:
         """Who has made the file or link at a path. ``replicas``: the index rows of that path."""
         is_protected = status.st_uid == self._hidden_uid != user.uid
 
-        marks = (status.st_size, status.st_mtime_ns, Stamp.of(status).inode)
-        found = EntryState(*marks, link_text, predates_boot=status.st_ctime_ns < clock.booted_ns())
+        state = (status.st_size, status.st_mtime_ns, Stamp.of(status).inode)
+        found = EntryState(*state, link_text, predates_boot=status.st_ctime_ns < clock.booted_ns())
         rows = (EntryState(row.size_bytes, row.mtime_ns, row.inode) for row in replicas)
         to_original = EntryState(link_text=path)
         recorded = chain([to_original], self._listed_states(user, path), rows)

@@ -76,7 +76,7 @@ def keep_written(
 
 def roles_in(view_fd: int, uid: int) -> Iterator[tuple[bytes, Role]]:
     """Yield each entry of a user's view with its relative path, parents first. Raises OSError."""
-    ledger = read_given(view_fd, with_draft=True)
+    ledger = read_given(view_fd, with_pending=True)
     # Without their directories, which the job may have renamed.
     given = {(os.path.basename(at), *it.in_view) for at, it in ledger.items() if it}
 

@@ -23,7 +23,7 @@ from swarmcache.directories.records.charges import entry_bytes
 from swarmcache.directories.records.record import CachedDirectory, Scope
 from swarmcache.directories.store.editor import rescued_path
 from swarmcache.directories.store.registry import Registry
-from swarmcache.directories.store.surplus import Census
+from swarmcache.directories.store.surplus import NameCount
 from swarmcache.directories.store.user_files import is_writable
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import DiskFailed, LocalError
@@ -149,16 +149,16 @@ class _Walk:
         record = self.record
         listing = self.cached.listing
         # What lies beside the files of a list is not removed with it, so it is the user's own.
-        census = None if record.scope is Scope.SELECTION else Census(record, self.files)
+        name_count = None if record.scope is Scope.SELECTION else NameCount(record, self.files)
 
         for index in range(len(listing.firsts)):
             entries = listing.segment(index)
-            if census is not None:
-                census.count(entries.values())
+            if name_count is not None:
+                name_count.count(entries.values())
             yield self._add_segment(entries)
 
-        if census is not None and not listing.lost:
-            for top in census.unlisted():
+        if name_count is not None and not listing.lost:
+            for top in name_count.unlisted():
                 yield from self._add_tree(top)
         yield from self._add_tree(rescued_path(record.root))
 

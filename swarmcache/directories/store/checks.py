@@ -1,8 +1,9 @@
 """Compares a copy with its snapshot, to notice what cleaners, jobs and other requests changed.
 
-A *stamp* summarises a directory's status, so that an unchanged directory can be skipped. An *exact*
-check follows a new scan, whose ``ScanView`` it gets, and examines every entry. While no directory
-changes, the next one skips the *sealed* segments, whose files only root can change.
+A full check (``CopyCheck.examine``) follows a new scan, and examines every entry. A quick check
+(``CopyCheck.is_whole``) serves a request that has made no scan. Both skip work by a hash of each
+directory's inode and times: while none changes, a full check after the first skips the segments
+whose files only root can change.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from swarmcache.directories.logic.provenance import has_mtime, is_stored_time
-from swarmcache.directories.records.owners import ScanView
-from swarmcache.directories.records.record import ExactCheck, LargeFile, Listing, Record, Scope
+from swarmcache.directories.records.owners import ScanPrecedence
+from swarmcache.directories.records.record import FullCheck, LargeFile, Listing, Record, Scope
 from swarmcache.directories.store.file_digests import changed_files
 from swarmcache.directories.store.registry import Registry
-from swarmcache.directories.store.surplus import Census, is_of_single_request
+from swarmcache.directories.store.surplus import NameCount, is_of_single_request
 from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import Entry, Kind
@@ -36,7 +37,7 @@ TIME_STEP_NS = 2 * 10**9
 # The entries whose symbolic link has their mtime. A file's link leads to its replica.
 TIMED_LINKS = (Kind.SYMLINK, Kind.FILE)
 QUERIED_MAX = 500  # version ids per query of the index
-_UNKNOWN = 0  # the stamp of a directory that has to be examined in any case
+_UNKNOWN = 0  # the hash of a directory that has to be examined in any case
 _rights_of = attrgetter("mode", "group", "own_program", "executable")
 _attributes_of = attrgetter("st_mode", "st_uid", "st_gid")
 
@@ -54,8 +55,8 @@ class CopyCheck:
         self._files = files
         self._copy = disk.copy_path(record)
         self.attributes = _CopyAttributes(disk, record, files)
-        self._unsealed: set[int] = set()  # among the segments that were sifted
-        self._are_stamps_settled = True  # any further change of a directory changes its stamp
+        self._changeable: set[int] = set()  # among the segments that were sifted
+        self._are_directories_settled = True  # any further change of a directory changes its hash
 
     def link_text(self, entry: Entry) -> bytes | None:
         """The text of the symbolic link that stands for an entry; None if it is not one.
@@ -129,7 +130,7 @@ class CopyCheck:
 
     def written_ns(self, index: int) -> int:
         """The latest ctime that the files of a segment can have if nothing has touched them."""
-        return self._record.written_ns.get(index, self._disk.owners.started_ns)
+        return self._record.written_ns.get(index, self._disk.history.started_ns)
 
     def is_untouched(self, index: int, status: os.stat_result) -> bool:
         """Whether the status of a segment's small file shows that its content is unchanged."""
@@ -142,18 +143,18 @@ class CopyCheck:
             self._disk, path, status
         )
 
-    def is_borrowed(self, index: int, entry: Entry, status: os.stat_result) -> bool:
+    def is_site_file(self, index: int, entry: Entry, status: os.stat_result) -> bool:
         """Whether a small file may be that of a site copy, with attributes that will do."""
-        return index in self._record.loans and self.attributes.can_be_borrowed(status, entry)
+        return index in self._record.site_links and self.attributes.can_be_linked(status, entry)
 
     def _is_only_relinked(self, index: int, status: os.stat_result, written_ns: int) -> bool:
-        """Whether the new ctime of a borrowed file stems from the links of other users.
+        """Whether the new ctime of a file of a site copy stems from the links of other users.
 
         The user cannot write the file. So only the build of an overlapping copy could have put
         another version with the same size and mtime here.
         """
         is_roots = status.st_uid != self._record.user.uid
-        if status.st_nlink == 1 or not is_roots or index not in self._record.loans:
+        if status.st_nlink == 1 or not is_roots or index not in self._record.site_links:
             return False
         cached = self._disk.get(self._record.directory_id)
         return cached is not None and cached.overwritten_ns < written_ns
@@ -171,8 +172,8 @@ class CopyCheck:
         written_ns = self.written_ns(index) if written_ns is None else written_ns
 
         statuses = self._files.statuses(record.root, entries)
-        if not are_sealed(statuses, record.user, is_editable=self._files.modes.editable):
-            self._unsealed.add(index)
+        if not only_root_can_change(statuses, record.user, is_editable=self._files.modes.editable):
+            self._changeable.add(index)
 
         plain = {entry.name for entry in record.plain_among(entries)}
         if linked := [
@@ -225,50 +226,57 @@ class CopyCheck:
         root.
         """
         record = self._record
-        stamps = self.stamps(None)
+        hashes = self.directory_hashes(None)
         if record.has_users_files or record.user.uid in (0, os.geteuid()):
-            return self._passes(stamps, self._segments(range(len(record.firsts))))
+            return self._passes(hashes, self._segments(range(len(record.firsts))))
 
         changed = {
             name
-            for name, stamp in stamps.items()
-            if stamp == _UNKNOWN or stamp != record.stamps[name]
+            for name, directory_hash in hashes.items()
+            if directory_hash == _UNKNOWN or directory_hash != record.directory_hashes[name]
         }
         indexes = sorted({i for name in changed for i in self._listing.indexes_below(name)})
         in_changed = (
             (index, [entry for entry in entries if parent_of(entry.name) in changed])
             for index, entries in self._segments(indexes)
         )
-        return self._passes(stamps, in_changed)
+        return self._passes(hashes, in_changed)
 
-    def examine(self, view: ScanView, last: ExactCheck | None) -> ExactCheck | None:
-        """Make an exact check; None if an entry is missing or changed.
+    def examine(self, precedence: ScanPrecedence, last: FullCheck | None) -> FullCheck | None:
+        """Make a full check; None if an entry is missing or changed.
 
         The directories get the source's times and rights. ``last``: the previous result.
         """
         record = self._record
-        stamps = self.stamps(view)
-        settled = stamps if self._are_stamps_settled else None
-        if last is not None and last.record is record and settled and last.stamps == settled:
-            return last if self._passes(stamps, self._segments(last.unsealed)) else None
+        hashes = self.directory_hashes(precedence)
+        settled = hashes if self._are_directories_settled else None
+        if (
+            last is not None
+            and last.record is record
+            and settled
+            and last.directory_hashes == settled
+        ):
+            return last if self._passes(hashes, self._segments(last.changeable)) else None
 
-        census = Census(record, self._files) if record.scope is Scope.DIRECTORY else None
-        if not self._passes(stamps, self._segments(range(len(record.firsts)), census)):
+        name_count = NameCount(record, self._files) if record.scope is Scope.DIRECTORY else None
+        if not self._passes(hashes, self._segments(range(len(record.firsts)), name_count)):
             return None
-        unlisted = census.unlisted() if census else []
-        return ExactCheck(record, settled, sorted(self._unsealed), unlisted)
+        unlisted = name_count.unlisted() if name_count else []
+        return FullCheck(record, settled, sorted(self._changeable), unlisted)
 
-    def _segments(self, indexes: Iterable[int], census: Census | None = None) -> Iterator[Part]:
-        """Decode segments, and let the ``census`` count their entries in the same pass."""
+    def _segments(
+        self, indexes: Iterable[int], name_count: NameCount | None = None
+    ) -> Iterator[Part]:
+        """Decode segments, and let the ``name_count`` count their entries in the same pass."""
         for index in indexes:
             entries = self._listing.segment(index).values()
-            if census is not None:
-                census.count(entries)
+            if name_count is not None:
+                name_count.count(entries)
             yield index, entries
 
-    def _passes(self, stamps: dict[bytes, int], parts: Iterable[Part]) -> bool:
-        """Whether all directories exist and these entries are intact; if so, keeps the stamps."""
-        if self._record.stamps.keys() - stamps.keys():
+    def _passes(self, hashes: dict[bytes, int], parts: Iterable[Part]) -> bool:
+        """Whether all directories exist and these entries are intact; if so, stores the hashes."""
+        if self._record.directory_hashes.keys() - hashes.keys():
             return False
 
         for index, entries in parts:
@@ -278,34 +286,36 @@ class CopyCheck:
 
         if self._listing.lost:
             return False
-        self._record.stamps.update(stamps)
+        self._record.directory_hashes.update(hashes)
         return True
 
-    def stamps(self, exact: ScanView | None) -> dict[bytes, int]:
+    def directory_hashes(self, full: ScanPrecedence | None) -> dict[bytes, int]:
         """For each directory that exists, a number that changes with the list of its names.
 
-        The ctime is included because tmpwatch restores the mtime. With ``exact``, the directory
+        The ctime is included because tmpwatch restores the mtime. With ``full``, the directory
         first gets the source's mtime and rights, and is recorded as the copy's own.
         """
-        stamps = {}
-        for name, known_stamp in self._record.stamps.items():
+        hashes = {}
+        for name, known_hash in self._record.directory_hashes.items():
             path = self._record.path_of(name)
             status = self._files.status(path)
             if status is None or not stat.S_ISDIR(status.st_mode):
                 continue
 
-            if exact is not None:
-                status = self._make_like(exact.directory(path), path, status)
+            if full is not None:
+                status = self._make_like(full.directory(path), path, status)
 
             now_ns = time.time_ns()
             recent = abs(status.st_mtime_ns - now_ns) < TIME_STEP_NS
             if recent or status.st_ctime_ns > now_ns - TIME_STEP_NS:
-                self._are_stamps_settled = False
-            stamp = hash((status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
-            stamps[name] = _UNKNOWN if recent else stamp
-            if exact is not None and (stamp != known_stamp or not self._record.births.get(name)):
+                self._are_directories_settled = False
+            directory_hash = hash((status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
+            hashes[name] = _UNKNOWN if recent else directory_hash
+            if full is not None and (
+                directory_hash != known_hash or not self._record.births.get(name)
+            ):
                 self._record.births[name] = self._files.birth(path)
-        return stamps
+        return hashes
 
     def _make_like(self, original: Entry, path: bytes, status: os.stat_result) -> os.stat_result:
         """Give a directory the mtime and rights of its original, and return its new status."""
@@ -321,8 +331,10 @@ class CopyCheck:
         return changed_files(self._record, self._listing, index, self._files)
 
 
-def are_sealed(statuses: Iterable[os.stat_result | None], user: User, *, is_editable: bool) -> bool:
-    """Whether only root can change these entries, unless that changes a directory's stamp.
+def only_root_can_change(
+    statuses: Iterable[os.stat_result | None], user: User, *, is_editable: bool
+) -> bool:
+    """Whether only root can change these entries, unless that changes a directory's hash.
 
     A read-only file or a link can be changed by its owner alone, through any of its names.
     """
@@ -383,7 +395,7 @@ class _CopyAttributes:
             return self._modes.of_writable_file(entry.rights, entry.executable, self._record.reader)
         return self.by_rights(entry)
 
-    def can_be_borrowed(self, status: os.stat_result, entry: Entry) -> bool:
+    def can_be_linked(self, status: os.stat_result, entry: Entry) -> bool:
         """Whether root's file with this status can stand for an entry."""
         wanted = self._nearest(status, entry)
         return wanted.owner == NO_ID and wanted.open_alike(status)
@@ -408,7 +420,7 @@ class _CopyAttributes:
         """
         if self.has_right_ones(entry, status):
             return True
-        if index in self._record.loans and self.can_be_borrowed(status, entry):
+        if index in self._record.site_links and self.can_be_linked(status, entry):
             return True  # root's next request corrects its group
 
         wanted = self._nearest(status, entry)
@@ -442,8 +454,10 @@ class _CopyAttributes:
             files.rename(scratch, path)
 
         with disk.lock:
-            if record.loans.pop(index, None):  # the copy is charged for the segment from now on
-                disk.charges.update_loans(record)
+            if record.site_links.pop(
+                index, None
+            ):  # the copy is charged for the segment from now on
+                disk.charges.update_site_links(record)
             if (cached := disk.get(record.directory_id)) is not None:
                 cached.saved = cached.synced = False
                 cached.generation += 1

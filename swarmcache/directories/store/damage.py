@@ -1,9 +1,11 @@
 """Takes a damaged small file from every copy that has it.
 
-Overlapping copies share their files, and users' copies have links to those of site copies. A build
-keeps a file unread on the word of any of them, so all must learn what one has found.
+Example: ``verify /data`` finds ``train/x`` corrupt. A request for ``/data/train`` must not keep it.
 
-Invariant: after ``spread``, no state of any copy vouches for a file that was found corrupt.
+Overlapping copies share their files, and users' copies have links to those of site copies. A build
+keeps a file unread if any of them lists it as intact, so all must learn what one has found.
+
+Invariant: after ``spread``, no state of any copy lists a file as intact that was found corrupt.
 """
 
 from __future__ import annotations
@@ -66,7 +68,11 @@ class Damage:
         sharers = [self._cached, *self._disk.overlapping(self._cached)]
         if self._linked_sizes:  # a copy around this one may have linked a file into another
             sharers += [each for near in sharers for each in self._disk.overlapping(near)]
-            sharers += [each for each in self._disk.all() if each.record.loans or each.record.lots]
+            sharers += [
+                each
+                for each in self._disk.all()
+                if each.record.site_links or each.record.site_segments
+            ]
         return [
             each for each in dict.fromkeys(sharers) if each.record.scope is not Scope.EXTRACTION
         ]
@@ -77,7 +83,7 @@ class Damage:
             damaged = [
                 index
                 for index in sorted(suspects.intersection(record.checksums))
-                if self._vouches_wrongly(record, listing, index, files)
+                if self._has_corrupt_file(record, listing, index, files)
             ]
         with self._disk.lock:
             for index in damaged:
@@ -100,7 +106,7 @@ class Damage:
             if any(status and status.st_ino in self._corrupt for status in statuses):
                 yield index
 
-    def _vouches_wrongly(
+    def _has_corrupt_file(
         self, record: Record, listing: Listing, index: int, files: UserFiles
     ) -> bool:
         """Whether a segment has a corrupt file, or one that differs although it is untouched."""

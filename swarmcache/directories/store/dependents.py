@@ -1,7 +1,8 @@
 """Keeps the symbolic links of other copies working when a request removes their target.
 
-The source may have retargeted such a link, but its own copy learns that only at its next ``get``.
-Until then the link leads to the original.
+Example: job A has a copy of ``/data``, in which ``latest`` leads to ``runs/1``. The source loses
+``runs/1``, and job B updates ``/data/runs``. The source may have retargeted ``latest``, but the
+copy of ``/data`` learns that only at its next ``get``. Until then the link leads to the original.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def redirect_links(
     _redirect(disk, files, [link for link in links if not (done and is_within(link, done))])
 
 
-def redirect_twins(disk: Registry, files: UserFiles, path: bytes) -> None:
+def redirect_extra_links(disk: Registry, files: UserFiles, path: bytes) -> None:
     """``redirect_links`` for the further hard links of a file that gets a new version.
 
     Their originals may still be the old one. Raises OSError, LocalError.
@@ -49,7 +50,7 @@ def _redirect(disk: Registry, files: UserFiles, links: list[bytes]) -> None:
         with disk.replicas.lock:
             # Paths here are source paths, so a link whose text is its path leads to the original.
             if files.link_text(link) not in (None, link):
-                disk.owners.mark(files.user, link)
+                disk.history.note_current(files.user, link)
                 with files.new_symlink(link, LINK_MTIME_NS) as scratch:
                     disk.editor.replace(files, link, scratch)
 

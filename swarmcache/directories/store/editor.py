@@ -3,6 +3,9 @@
 Requests for files and for directories use the same paths, and jobs write there too. So each change
 first asks whose the entry is (``logic/provenance.py``), and keeps the index in step.
 
+Example: job A writes a result over the cached ``x``, and job B then requests the directory. B gets
+the original's ``x``, and the result gets another name.
+
 Invariant: a request never destroys what a job has written. That either stays, or is *rescued*: it
 gets a name below ``REPLACED_DIRECTORY``, from where ``run`` saves it. Only ``erase`` discards it,
 when a copy is evicted or removed.
@@ -20,7 +23,7 @@ from functools import partial
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.logic.provenance import Provenance, has_mtime
 from swarmcache.directories.records.record import Record
-from swarmcache.directories.store.trash import Asides
+from swarmcache.directories.store.trash import SwapPaths
 from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
 from swarmcache.engine.layout.object_files import object_name
 from swarmcache.engine.layout.user_tree import User
@@ -48,7 +51,7 @@ class TreeEditor:
 
     def __init__(self, replicas: ReplicaStore) -> None:
         self.links = UserLinks(replicas)
-        self.asides = Asides()
+        self.swap_paths = SwapPaths()
         # In the cache of ``run``, rescued entries stay until their job has saved them. Otherwise
         # they belong to the copy in which they were.
         self.is_for_run = False
@@ -109,18 +112,20 @@ class TreeEditor:
     def is_link(self, files: UserFiles, path: bytes) -> bool:
         return self.replica_at(path, files.status(path)) is not None
 
-    def twin_at(self, user: User, path: bytes, status: os.stat_result | None) -> VersionId | None:
+    def extra_link_at(
+        self, user: User, path: bytes, status: os.stat_result | None
+    ) -> VersionId | None:
         """The version id of the replica of another path, if a file is a further hard link to it."""
         if status is None or not stat.S_ISREG(status.st_mode) or status.st_nlink < 2:
             return None
         inode, objects = Stamp.of(status).inode, self._replicas.objects
-        twin_ids = self._copies.twin_ids(user, path)
-        return next((each for each in twin_ids if objects.inode(each) == inode), None)
+        extra_link_ids = self._copies.extra_link_ids(user, path)
+        return next((each for each in extra_link_ids if objects.inode(each) == inode), None)
 
     def linked_replica(self, files: UserFiles, path: bytes) -> VersionId | None:
         """The version id of the replica at a path, under its own name or a further one."""
         status = files.status(path)
-        return self.replica_at(path, status) or self.twin_at(files.user, path, status)
+        return self.replica_at(path, status) or self.extra_link_at(files.user, path, status)
 
     @contextmanager
     def changing_links(self, files: UserFiles, path: bytes) -> Iterator[None]:
@@ -131,15 +136,15 @@ class TreeEditor:
             yield
 
     @contextmanager
-    def _removing_twins(self, files: UserFiles, paths: Iterable[bytes]) -> Iterator[None]:
+    def _removing_extra_links(self, files: UserFiles, paths: Iterable[bytes]) -> Iterator[None]:
         """Let the block replace or remove paths that may be further names of replicas."""
-        found = {self.twin_at(files.user, path, files.status(path)) for path in paths}
+        found = {self.extra_link_at(files.user, path, files.status(path)) for path in paths}
         with self._replicas.lock, self.links.restamping_all(sorted(filter(None, found))):
             yield
 
-    def remove_twin(self, files: UserFiles, path: bytes) -> None:
+    def remove_extra_link(self, files: UserFiles, path: bytes) -> None:
         """Remove the file at a path if it is a further name of a replica."""
-        if self.twin_at(files.user, path, files.status(path)):
+        if self.extra_link_at(files.user, path, files.status(path)):
             self._discard(files, path)
 
     def _rescue(self, files: UserFiles, path: bytes) -> None:
@@ -250,7 +255,7 @@ class TreeEditor:
         self._half_linked.add(scratch)
         with disk_errors(f"link {shown}"), self.files(user) as files:
             replaceable = self._release(files, replica)
-            with self._removing_twins(files, [path]):
+            with self._removing_extra_links(files, [path]):
                 link = partial(tree.link, user, path, object_at, scratch_at, replaceable)
                 self._put(user, path, link)
         self._half_linked.discard(scratch)
@@ -329,7 +334,7 @@ class TreeEditor:
             self._rescue(files, path)
             former = files.status(path)
             version_id = self.replica_at(path, former)
-            with self._removing_twins(files, [path]), self._unlinking(files, [path]):
+            with self._removing_extra_links(files, [path]), self._unlinking(files, [path]):
                 files.rename(scratch, path)
             if version_id and former:
                 self._note_replaced(version_id, former, files.status(path))
@@ -341,11 +346,11 @@ class TreeEditor:
         """Correct the mark of a replica if a file of a directory has taken its path."""
         if new is None or not stat.S_ISREG(new.st_mode):
             return
-        marks = self._replicas.index.outdated
+        outdated = self._replicas.index.outdated
         if new.st_mtime_ns > former.st_mtime_ns:
-            marks.mark([version_id], superseded=True)
+            outdated.mark([version_id], superseded=True)
         elif (new.st_size, new.st_mtime_ns) == (former.st_size, former.st_mtime_ns):
-            marks.clear(version_id)  # it may be the same version, as in a writable copy
+            outdated.clear(version_id)  # it may be the same version, as in a writable copy
 
     def link_to_original(
         self, files: UserFiles, record: Record, path: bytes, source: bytes
@@ -355,30 +360,30 @@ class TreeEditor:
             if not is_directory(files.status(path)):
                 self.replace(files, path, scratch)
                 return
-            with self.asides.new(record) as aside:
-                files.rename(scratch, aside)
-                self._swap_in(files, path, aside)
+            with self.swap_paths.new(record) as hidden_path:
+                files.rename(scratch, hidden_path)
+                self._swap_in(files, path, hidden_path)
 
-    def make_skeleton(
+    def make_link_farm(
         self, files: UserFiles, record: Record, path: bytes, entries: Iterable[Entry]
     ) -> None:
         """Replace a file or link by a directory in which these entries link to their sources.
 
         A link to a directory that becomes a directory thus keeps the names below it throughout.
         """
-        with self.asides.new(record) as aside:
-            files.directory(aside, make=True)
+        with self.swap_paths.new(record) as hidden_path:
+            files.directory(hidden_path, make=True)
             for entry in entries:
-                place = aside + record.path_of(entry.name)[len(path) :]
+                place = hidden_path + record.path_of(entry.name)[len(path) :]
                 if entry.kind is Kind.DIRECTORY:
                     files.directory(place, make=True)
                 else:
                     with files.new_symlink(entry.real_path(record.root)) as scratch:
                         files.rename(scratch, place)
-            self._swap_in(files, path, aside)
+            self._swap_in(files, path, hidden_path)
 
-    def _swap_in(self, files: UserFiles, path: bytes, aside: bytes) -> None:
-        """Exchange ``aside`` and ``path``.
+    def _swap_in(self, files: UserFiles, path: bytes, hidden_path: bytes) -> None:
+        """Exchange ``hidden_path`` and ``path``.
 
         In the tree that is swapped out, links to replicas become symbolic links to their sources.
         """
@@ -387,11 +392,11 @@ class TreeEditor:
             self._rescue(files, name)
 
         linked = [name for name in found if self.linked_replica(files, name)]
-        with self._removing_twins(files, linked), self._unlinking(files, linked):
-            files.exchange(aside, path)
+        with self._removing_extra_links(files, linked), self._unlinking(files, linked):
+            files.exchange(hidden_path, path)
             for link in linked:
                 with files.new_symlink(link) as scratch:
-                    files.rename(scratch, aside + link[len(path) :])
+                    files.rename(scratch, hidden_path + link[len(path) :])
 
     def _unlinking(self, files: UserFiles, paths: Iterable[bytes]) -> AbstractContextManager[None]:
         """A context in which to replace paths, so that the index forgets their replica links.
@@ -422,7 +427,7 @@ class TreeEditor:
             version_id = self.replica_at(path, files.status(path))
             replica = self._replicas.index.find(version_id) if version_id else None
             if replica is None:
-                with self._removing_twins(files, [path]):
+                with self._removing_extra_links(files, [path]):
                     files.unlink(path)
                 return
 

@@ -5,8 +5,8 @@ name, so a client that outlives its attempt cannot write into that of another. O
 changed is superseded, not repaired: it stays as it is for the jobs that use it.
 
 The user owns the files, so an edit cannot be prevented. It is noticed by the ctime, which no
-program can set. The commit records a *mark* for each entry, a checksum of its name and status, and
-lookups compare the marks.
+program can set. The commit records a checksum of each entry's name and status, and lookups compare
+those.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from copy import copy
 from weakref import WeakKeyDictionary
 
 from swarmcache.directories.records.record import CachedDirectory, Record, Scope
-from swarmcache.directories.store.building.admission import Allowance, demand_for
+from swarmcache.directories.store.building.admission import ReservedRoom, demand_for
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.eviction import extraction_key
 from swarmcache.directories.store.registry import Registry
@@ -152,7 +152,7 @@ class ExtractionBuild:
             if (old := pinned.record).pinned_by and old.source and old.passes_pins_on
             if old.source == record.source
         ]
-        self._allowance = Allowance(directory, record, size_bytes, inodes, may_evict=may_evict)
+        self._reserved = ReservedRoom(directory, record, size_bytes, inodes, may_evict=may_evict)
         try:
             record.created_s = time.time()
             disk.invalidate(cached)
@@ -161,25 +161,25 @@ class ExtractionBuild:
                 if os.geteuid() == 0:  # only its owner can give it the archive's time
                     os.fchown(fd, record.user.uid, -1)
         except BaseException:
-            self._allowance.close()
+            self._reserved.close()
             raise
 
     def grow(self, size_bytes: int, inodes: int) -> None:
-        """Reserve this much more; the earlier allowance counts as written. Raises NoSpace."""
-        self._record.stored_bytes += self._allowance.size_bytes
-        self._record.inodes += self._allowance.inodes
-        self._allowance.spend(self._allowance.size_bytes, self._allowance.inodes)
+        """Reserve this much more; the earlier reservation counts as written. Raises NoSpace."""
+        self._record.stored_bytes += self._reserved.size_bytes
+        self._record.inodes += self._reserved.inodes
+        self._reserved.spend(self._reserved.size_bytes, self._reserved.inodes)
         with self._directory.gate.visit():
-            more = Allowance(self._directory, self._record, size_bytes, inodes, may_evict=True)
-        self._allowance.close()
-        self._allowance = more
+            more = ReservedRoom(self._directory, self._record, size_bytes, inodes, may_evict=True)
+        self._reserved.close()
+        self._reserved = more
 
     def commit(self) -> bytes:
         """Charge what the user has written. Raises NoSpace if that exceeds the limits."""
         disk, record = self._disk, self._record
         shown = os.fsdecode(self.path)
         size_bytes = inodes = 0
-        marks: dict[bytes, bytes] = {}
+        checksums: dict[bytes, bytes] = {}
         with disk.visiting(record.user, f"measure {shown}") as files:
             if not is_directory(files.status(record.root)):
                 raise LocalError(f"{shown} was removed while it was written")
@@ -193,18 +193,22 @@ class ExtractionBuild:
                         512 * status.st_blocks // (1 if is_subdirectory else status.st_nlink or 1)
                     )
                     inodes += 1
-                    found.append(mark_of(base, status))
+                    found.append(status_checksum(base, status))
                     if is_subdirectory and base:
                         pending.append(os.path.join(directory, base))
-                marks[directory] = found.tobytes()
+                checksums[directory] = found.tobytes()
 
-            excess_bytes = size_bytes - record.stored_bytes - self._allowance.size_bytes
+            excess_bytes = size_bytes - record.stored_bytes - self._reserved.size_bytes
             if excess_bytes > 0:
                 self.grow(excess_bytes, 0)
             with disk.lock:
                 record.stored_bytes = record.size_bytes = size_bytes
                 record.inodes = record.files = inodes
-                record.marks, record.complete, record.used_s = marks, True, time.time()
+                record.status_checksums, record.complete, record.used_s = (
+                    checksums,
+                    True,
+                    time.time(),
+                )
             # The time of use tells a restarted daemon that a job may have the path.
             disk.save(self._cached)
         disk.replicas.hooks.evictions.fetching([(extraction_key(record), size_bytes)])
@@ -233,12 +237,12 @@ class ExtractionBuild:
 
     def _end(self) -> None:
         self._ended = True
-        self._allowance.close()
+        self._reserved.close()
         self._disk.release(self._cached)
 
 
 def outdate_extractions(disks: Iterable[Registry], is_outdated: Callable[[Record], bool]) -> None:
-    """Mark those of the extractions with a known source that ``is_outdated``. Does not block.
+    """Outdate the extractions with a known source for which ``is_outdated`` holds. Does not block.
 
     One that a migration has retired is left to the ordinary eviction, since the jobs that got it
     from the earlier release have no claims.
@@ -262,14 +266,14 @@ def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:
     This takes one ``stat`` for each entry. Raises LocalError.
     """
     record = cached.record
-    # A view's hard links change the marks, under this lock.
+    # A view's hard links change the checksums, under this lock.
     with cached.checking, disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
         disk.replicas.root.check_mounted()
-        # Every recorded mark must still be there. Entries that a job has added do not matter.
-        if record.marks and all(
-            set(array("I", marks))
-            <= {mark_of(*item) for item in entries_of(record, files, directory)}
-            for directory, marks in record.marks.items()
+        # Every recorded checksum must still be there. Entries that a job has added do not matter.
+        if record.status_checksums and all(
+            set(array("I", checksums))
+            <= {status_checksum(*item) for item in entries_of(record, files, directory)}
+            for directory, checksums in record.status_checksums.items()
         ):
             return True
 
@@ -285,8 +289,8 @@ def has_additions(disk: Registry, record: Record) -> bool:
         return True
     with disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
         return any(
-            len(list(entries_of(record, files, directory))) > len(array("I", marks))
-            for directory, marks in record.marks.items()
+            len(list(entries_of(record, files, directory))) > len(array("I", checksums))
+            for directory, checksums in record.status_checksums.items()
         )
 
 
@@ -301,7 +305,7 @@ def entries_of(
             yield path[len(top) + 1 :], status
 
 
-def mark_of(base: bytes, status: os.stat_result) -> int:
+def status_checksum(base: bytes, status: os.stat_result) -> int:
     """A checksum of an entry's base name and status.
 
     It changes when the entry is edited or replaced, but not when a job adds to a directory.

@@ -1,8 +1,8 @@
 """Finds the cached directories that jobs have mounted, as ``run --mount`` and containers do.
 
-A mount of a copy shows every change to it, and the job has no other path to fall back to. So a
-mounted copy is not removed on request (``engine/store/eviction/remover.py``), and gains no link
-to itself.
+Example: job A has mounted the copy of ``/data``, and job B runs ``swarmcache rm /data``. A would
+see the files vanish, and has no other path to fall back to. So a mounted copy is not removed on
+request (``engine/store/eviction/remover.py``), and gains no link to itself.
 """
 
 from __future__ import annotations

@@ -1,12 +1,16 @@
 """What protects a cached directory or an extraction from eviction.
 
-- A *pin* (``Record.pinned_by``), until it is removed.
-- A *hold*: a client holds the copy or one of its small files, or it is being built.
-- *Use*: a process has a path in it open, mapped, mounted or as its working directory, or names it
-  in its command line or environment (``open_paths.py``), or has one of its large files open.
-- *Youth*: it was handed out or found in use within ``cache.min_age`` (``Record.used_s``).
+Example: job A runs Python from a cached environment, and job B needs room. Neither the environment
+nor the base Python that its links lead to may go. A copy stays while:
 
-Pins, holds and use also cover the copies that its symbolic links lead to, on any disk, such as the
+- It is pinned (``Record.pinned_by``).
+- A client holds it or one of its small files, or it is being built.
+- It is in use: a process has a path in it open, mapped, mounted or as its working directory, or
+  names it in its command line or environment (``open_paths.py``), or has one of its large files
+  open.
+- It was handed out or found in use within ``cache.min_age`` (``Record.used_s``).
+
+The first three also cover the copies that its symbolic links lead to, on any disk, such as the
 base Python of an environment, or a parent that may have put its own links into it. Use covers the
 copies within it too: its job sees their names. A copy holds its large files while it exists.
 

@@ -1,4 +1,8 @@
-"""Chooses what goes when a cached directory is removed, and what stays for others."""
+"""Chooses what goes when a cached directory is removed, and what stays for others.
+
+Example: two requests have cached ``/data`` and ``/data/train``. Removing the first copy leaves
+``train/``, with the files that jobs have added there.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from itertools import chain
 
 from swarmcache.directories.records.record import CachedDirectory, Record, Scope
 from swarmcache.directories.store.editor import TreeEditor
-from swarmcache.directories.store.trash import aside_path
+from swarmcache.directories.store.trash import swap_directory
 from swarmcache.directories.store.user_files import UserFiles, is_directory
 from swarmcache.values.paths import is_within, with_ancestors
 
@@ -43,10 +47,10 @@ def remove_copy(
         added = status.st_ctime >= record.created_s - 1  # file times lag behind the clock
         return not (added or is_directory(status) or cached.owns(path))
 
-    for path in map(record.path_of, list(record.twins)):
+    for path in map(record.path_of, list(record.extra_links)):
         if not stays(path):
-            editor.remove_twin(files, path)
-    editor.erase(files, aside_path(record))
+            editor.remove_extra_link(files, path)
+    editor.erase(files, swap_directory(record))
     editor.erase_rescued(files, record.root, [other.record.root for other in others])
     if record.scope is Scope.SELECTION:
         _remove_listed(files, cached, stays)

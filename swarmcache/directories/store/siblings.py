@@ -1,6 +1,9 @@
 """Handles the outdated copies that a client has found beside a new one.
 
 ``engine/client/files/siblings.py`` is the other side. It fetches those again that stay.
+
+Example: job A has got ``x.bam`` and ``x.bai``. Both change, and job B requests only ``x.bam``. Its
+tools would find the old index beside it, so that is removed, or fetched again if A still runs.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class OutdatedSiblings:
                 return True
 
             redirect_links(disk, files, user, [path])
-            disk.owners.mark(user, path)
+            disk.history.note_current(user, path)
             editor.remove(files, path)
             owners = [cached for cached in disk.covering(user, path) if cached.owns(path)]
             for cached in owners:

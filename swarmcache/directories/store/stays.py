@@ -1,4 +1,8 @@
-"""Answers why a copy stays in the cache, for eviction, commands and messages alike."""
+"""Answers why a copy stays in the cache, for eviction, commands and messages alike.
+
+Example: Ann's job has got a file, and Bob's request needs its room. The evictor asks ``Stays.why``,
+and gets ``Reason.CLAIMED`` with Ann's job. Bob's refusal and ``ls`` then give the same reason.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,7 @@ class Stay(NamedTuple):
         return self.reasons <= ({Reason.PINNED, Reason.CLAIMED} if force else set())
 
     def of(self, uid: int) -> Stay:
-        """What keeps one user's link. Use and youth count, since they are known only per file."""
+        """What keeps one user's link. Use and age count, since they are known only per file."""
         pinned_by = self.pinned_by & {uid}
         held_by = {job for job in self.held_by if job.uid == uid}
         claimed_by = {job for job in self.claimed_by if job.uid == uid}

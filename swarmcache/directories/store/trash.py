@@ -1,10 +1,11 @@
 """Directories that are renamed out of the way, after an eviction or a swap, and await removal.
 
-An evicted directory goes into a *bin*. A request that needs room removes only as much of the bins
-as it needs; the rest goes in the background. Each has the record of an unfinished extraction.
+An evicted copy is renamed into the trash. A request that needs room deletes only as much of the
+trash as it needs; the rest goes in the background. Each such copy has the record of an unfinished
+extraction.
 
-Invariant: a bin has a record on the disk before it has files, and until they are removed. It is
-charged to its user for at least what is left in it.
+Invariant: a copy in the trash has a record on the disk before it has files, and until they are
+removed. It is charged to its user for at least what is left in it.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from swarmcache.errors import NoSpace
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.values.locations import ASIDE_PREFIX
 
-BIN_PREFIX = b"/.swarmcache-evicted-"
-# Fewer entries are removed in less time than the record of a bin takes to reach the disk.
+TRASH_PREFIX = b"/.swarmcache-evicted-"
+# Fewer entries are removed in less time than a record takes to reach the disk.
 INODES_MIN = 256
 # Entries that are removed between two looks at the room that is still needed.
 STEP_ENTRIES = 32
@@ -39,7 +40,7 @@ STEP_ENTRIES = 32
 REPLACED_KEPT_S = 3.0
 
 
-class Bin:
+class TrashedCopy:
     """What is left of one evicted copy. For one thread at a time."""
 
     def __init__(self, replicas: ReplicaStore, records: RecordFiles, record: Record) -> None:
@@ -63,7 +64,7 @@ class Bin:
         return not self._refused
 
     def take(self, files: UserFiles, path: bytes) -> bool:
-        """Move a directory into the open bin; whether that was possible. Raises OSError."""
+        """Move a directory here, after ``open``; whether that was possible. Raises OSError."""
         return files.move(path, self.record.root + b"/" + secrets.token_hex(8).encode())
 
     def remove_entries(self, count: int) -> int:
@@ -89,98 +90,99 @@ class Bin:
 
 
 class Trash:
-    """The bins of one cache directory. Thread-safe. Methods that remove raise LocalError.
+    """The evicted copies of one cache directory. Thread-safe. Methods that remove raise LocalError.
 
-    With ``user``, only the bins of that user count.
+    With ``user``, only those of that user count.
     """
 
     def __init__(self, replicas: ReplicaStore, records: RecordFiles) -> None:
         self._replicas = replicas
         self._records = records
-        self._bins: list[Bin] = []
+        self._copies: list[TrashedCopy] = []
         self._removing = threading.Lock()
 
-    def new_bin(self, user: User, size: Size) -> Bin:
-        """Make a bin for a copy of this size. It is not part of the trash until ``add``."""
-        record = Record(user, BIN_PREFIX + secrets.token_hex(16).encode(), Scope.EXTRACTION)
+    def new_copy(self, user: User, size: Size) -> TrashedCopy:
+        """Make a place for a copy of this size. It is not part of the trash until ``add``."""
+        record = Record(user, TRASH_PREFIX + secrets.token_hex(16).encode(), Scope.EXTRACTION)
         record.evicted = True
         record.stored_bytes = size.size_bytes
         record.inodes = size.inodes
-        return Bin(self._replicas, self._records, record)
+        return TrashedCopy(self._replicas, self._records, record)
 
     def restore(self, record: Record) -> None:
-        """Add a bin that an earlier daemon has left."""
-        self.add(Bin(self._replicas, self._records, record))
+        """Add a copy that an earlier daemon has left."""
+        self.add(TrashedCopy(self._replicas, self._records, record))
 
-    def add(self, filled: Bin) -> None:
-        """Queue a bin for removal, unless it was never opened."""
+    def add(self, filled: TrashedCopy) -> None:
+        """Queue a copy for removal, unless it was never opened."""
         if filled.exists:
-            self._bins.append(filled)
+            self._copies.append(filled)
 
-    def bins(self, user: str = "") -> list[Bin]:
-        """The bins, oldest first."""
-        return [each for each in list(self._bins) if user in ("", each.record.user.name)]
+    def copies(self, user: str = "") -> list[TrashedCopy]:
+        """The copies in the trash, oldest first."""
+        return [each for each in list(self._copies) if user in ("", each.record.user.name)]
 
     def amount(self, measure: Measure, user: str = "") -> int:
-        """How much the removal of all bins would free."""
-        sizes = (trash_bin.left for trash_bin in self.bins(user))
+        """How much the emptying of the trash would free."""
+        sizes = (trashed.left for trashed in self.copies(user))
         return sum(measure.of(size.size_bytes, copies_for(size.inodes)) for size in sizes)
 
     def shrink_to(self, amount: int, measure: Measure, user: str = "") -> None:
-        """Remove entries until the bins occupy at most ``amount``, in the unit of ``measure``."""
+        """Remove entries until the trash takes at most ``amount``, in the unit of ``measure``."""
         while self.amount(measure, user) > amount:
             self.remove_some(STEP_ENTRIES, user)
 
     def empty(self) -> None:
-        """Remove the bins that exist now."""
-        for trash_bin in self.bins():
-            while trash_bin in self._bins:
+        """Remove what is in the trash now."""
+        for trashed in self.copies():
+            while trashed in self._copies:
                 self.remove_some(STEP_ENTRIES)
 
     def remove_some(self, count: int, user: str = "") -> None:
-        """Remove up to ``count`` entries of the oldest bin."""
+        """Remove up to ``count`` entries of the oldest copy."""
         with self._removing, self._replicas.partials.gate.visit():
-            bins = self.bins(user)
-            if not bins:
+            copies = self.copies(user)
+            if not copies:
                 return
 
-            oldest = bins[0]
+            oldest = copies[0]
             if oldest.remove_entries(count) < count:
                 self._records.remove(oldest.record.directory_id.hex())
-                self._bins.remove(oldest)
+                self._copies.remove(oldest)
 
 
-class Asides:
+class SwapPaths:
     """The hidden paths through which directories are swapped into and out of copies. Thread-safe.
 
-    A directory is replaced by an atomic exchange. Its replacement is prepared *aside*, below a
-    hidden path of the copy's user. The old directory ends up there, and is removed a little later.
+    A directory is replaced by an atomic exchange. Its replacement is prepared below a hidden path
+    of the copy's user. The old directory ends up there, and is removed a little later.
     """
 
     def __init__(self) -> None:
-        # Below each ``aside_path`` that may exist: the paths that a job may still be looking at,
+        # Below each ``swap_directory`` that may exist: the paths that a job may still be looking
+        # at,
         # with the monotonic time since which they are out of its way; None until they are.
         self._since_s: dict[tuple[User, bytes], dict[bytes, float | None]] = {}
         self._lock = threading.Lock()
 
     @contextmanager
     def new(self, record: Record) -> Iterator[bytes]:
-        """Yield an unused path aside. What is left there becomes ``due``."""
-        top = aside_path(record)
-        aside = top + b"/" + secrets.token_hex(8).encode()
+        """Yield an unused hidden path. What is left there becomes ``due``."""
+        top = swap_directory(record)
+        hidden_path = top + b"/" + secrets.token_hex(8).encode()
         with self._lock:
             paths = self._since_s.setdefault((record.user, top), {})
-            paths[aside] = None
+            paths[hidden_path] = None
         try:
-            yield aside
+            yield hidden_path
         finally:
             with self._lock:
-                paths[aside] = time.monotonic()
+                paths[hidden_path] = time.monotonic()
 
     def expect(self, record: Record) -> None:
-        """Add a copy to ``tops``, since an earlier daemon may have left something aside for it."""
+        """Add a copy to ``tops``, since an earlier daemon may have left hidden paths for it."""
         with self._lock:
-            self._since_s.setdefault((record.user, aside_path(record)), {})
+            self._since_s.setdefault((record.user, swap_directory(record)), {})
 
     def tops(self) -> list[tuple[User, bytes]]:
         """The directories in which paths may be ``due``. Does not block."""
@@ -204,6 +206,6 @@ class Asides:
                 self._since_s.pop((files.user, top), None)
 
 
-def aside_path(record: Record) -> bytes:
+def swap_directory(record: Record) -> bytes:
     """The hidden directory, within the user's, for what is swapped into or out of a copy."""
     return f"/{ASIDE_PREFIX}{record.directory_id.hex()[:32]}".encode()

@@ -1,8 +1,8 @@
 """What is done to a batch of files, in a file worker or in a thread of its parent.
 
-An *operation* takes a directory descriptor, a buffer, a list of items and its options, and yields
-one result for each item. All but the buffer are plain values that ``marshal`` can send. Paths are
-relative to the directory, and offsets to the buffer.
+Each of these generators takes a directory descriptor, a buffer, a list of items and its options,
+and yields one result for each item. All but the buffer are plain values that ``marshal`` can send.
+Paths are relative to the directory, and offsets to the buffer.
 
 The loops here run once per file, so they make as few calls as they can. Each worker imports this
 module, so it imports little.
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 StatusFields = tuple[int, int, int, int, int, int, int, int, int, int]
 # Name, offset, size, mtime, and the mode, group and owner of ``Attributes``.
 NewFile = tuple[bytes, int, int, int, tuple[int, int, int]]
-Marks = tuple[int, int, int, int]  # see ``Entry.marks``
+Fingerprint = tuple[int, int, int, int]  # see ``Entry.marks``
 
-CHANGED = -1  # the result of ``read_sources`` for a file that lacks its marks
+CHANGED = -1  # the result of ``read_sources`` for a file that has another fingerprint
 
 # O_NONBLOCK, because the name may have become a FIFO.
 FILE = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -101,21 +101,25 @@ def fields_of(status: os.stat_result) -> StatusFields:
 def read_sources(
     directory_fd: int,
     buffer: memoryview,
-    files: list[tuple[bytes, int, Marks]],
+    files: list[tuple[bytes, int, Fingerprint]],
     nfs4_device: int | None,
 ) -> Iterator[int]:
-    """Read source files, given as path, offset and marks. Yield each one's device, or ``CHANGED``.
+    """Read sources, given as path, offset and fingerprint. Yield each device, or ``CHANGED``.
 
-    A file is compared with its marks after it is read, but on ``nfs4_device`` before. There the
-    open has refreshed the attributes, and the read would invalidate the atime among them.
+    A file is compared with its fingerprint after it is read, but on ``nfs4_device`` before. There
+    the open has refreshed the attributes, and the read would invalidate the atime among them.
     """
-    for path, offset, marks in files:
-        place = buffer[offset : offset + marks[0]]
-        yield _read_source(directory_fd, path, place, marks, nfs4_device)
+    for path, offset, fingerprint in files:
+        place = buffer[offset : offset + fingerprint[0]]
+        yield _read_source(directory_fd, path, place, fingerprint, nfs4_device)
 
 
 def _read_source(
-    directory_fd: int, path: bytes, unfilled: memoryview, marks: Marks, nfs4_device: int | None
+    directory_fd: int,
+    path: bytes,
+    unfilled: memoryview,
+    fingerprint: Fingerprint,
+    nfs4_device: int | None,
 ) -> int:
     fd = open_files.track(os.open(path, FILE, dir_fd=directory_fd))
     try:
@@ -127,8 +131,8 @@ def _read_source(
     finally:
         open_files.close(fd)
 
-    inode = status.st_ino if marks[3] else 0
-    if marks != (status.st_size, status.st_mtime_ns, status.st_ctime_ns, inode):
+    inode = status.st_ino if fingerprint[3] else 0
+    if fingerprint != (status.st_size, status.st_mtime_ns, status.st_ctime_ns, inode):
         return CHANGED
     return status.st_dev
 

@@ -63,7 +63,7 @@ class FileWorkers:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._lanes: _Lanes | None = None  # while the workers are up
+        self._connections: _Connections | None = None  # while the workers are up
         self._kept = False  # a thread runs ``_keep``
         self._busy = 0  # batches in workers
         self._used_s = -math.inf
@@ -72,7 +72,7 @@ class FileWorkers:
 
     @property
     def is_up(self) -> bool:
-        return self._lanes is not None
+        return self._connections is not None
 
     def run(
         self,
@@ -91,7 +91,7 @@ class FileWorkers:
         """
         while items:
             outcome = None
-            if self._lanes is not None and len(items) >= BATCH_FILES_MIN:
+            if self._connections is not None and len(items) >= BATCH_FILES_MIN:
                 task = (operation.__name__, items, options, *_limits(gate, WORKER_SLICE_S))
                 outcome = self._in_worker(task, directory_fd, buffer)
             if outcome is None:
@@ -112,8 +112,8 @@ class FileWorkers:
 
     def interrupt(self) -> None:
         """End the workers at once. Their batches go on in the calling threads, after the gate."""
-        if (lanes := self._lanes) is not None:
-            lanes.close()
+        if (connections := self._connections) is not None:
+            connections.close()
 
     def _in_worker(
         self, task: tuple[Any, ...], directory_fd: int, buffer: memoryview
@@ -128,12 +128,12 @@ class FileWorkers:
             fds.append(memory_fd)
 
         with self._lock:
-            lanes = self._lanes
-            if lanes is None:
+            connections = self._connections
+            if connections is None:
                 return None
             self._busy += 1
         try:
-            return lanes.ask((*task, (offset, len(buffer))), fds)
+            return connections.ask((*task, (offset, len(buffer))), fds)
         finally:
             with self._lock:
                 self._busy -= 1
@@ -158,11 +158,11 @@ class FileWorkers:
         """The life of one set of workers: start them, and end them when idle or after a failure."""
         failed = True
         with suppress(OSError), ExitStack() as stack:
-            lanes = self._lanes = _start(worker_count(), stack)
-            while not (lanes.closed.wait(IDLE_S / 4) or self._withdraw_if_idle()):
+            connections = self._connections = _start(worker_count(), stack)
+            while not (connections.closed.wait(IDLE_S / 4) or self._withdraw_if_idle()):
                 continue
-            failed = lanes.closed.is_set()
-            self._lanes = None
+            failed = connections.closed.is_set()
+            self._connections = None
 
         with self._lock:
             after_failure = min(2 * self._start_files, START_FILES_MAX)
@@ -173,14 +173,14 @@ class FileWorkers:
     def _withdraw_if_idle(self) -> bool:
         with self._lock:
             if not self._busy and now_s() >= self._used_s + IDLE_S:
-                self._lanes = None
-            return self._lanes is None
+                self._connections = None
+            return self._connections is None
 
 
-class _Lanes:
+class _Connections:
     """The connections to one set of workers. Thread-safe.
 
-    New lanes go round the workers, and the oldest idle one is used first. So batches spread
+    New connections go round the workers, and the oldest idle one is used first. So batches spread
     evenly over the workers.
     """
 
@@ -192,20 +192,20 @@ class _Lanes:
         self._idle: list[socket.socket] = []
 
     def ask(self, task: tuple[Any, ...], fds: list[int]) -> Outcome | None:
-        """Send a task on a lane of its own and wait for the outcome; None after a failure."""
-        lane, outcome = None, None
+        """Send a task on a connection of its own and wait for the outcome; None after a failure."""
+        connection, outcome = None, None
         try:
-            lane = self._take()
-            worker.send(lane, task, fds)
-            outcome = worker.receive(lane)[0]
+            connection = self._take()
+            worker.send(connection, task, fds)
+            outcome = worker.receive(connection)[0]
         except OSError:
             self.close()
         finally:
             with self._lock:
-                if lane is not None and outcome is not None and not self.closed.is_set():
-                    self._idle.append(lane)
-                elif lane is not None:
-                    lane.close()
+                if connection is not None and outcome is not None and not self.closed.is_set():
+                    self._idle.append(connection)
+                elif connection is not None:
+                    connection.close()
         return outcome
 
     def close(self) -> None:
@@ -218,7 +218,7 @@ class _Lanes:
                     control.shutdown(socket.SHUT_RDWR)  # a fork of this process may have it open
 
     def _take(self) -> socket.socket:
-        """An idle lane, or a new one. Raises OSError."""
+        """An idle connection, or a new one. Raises OSError."""
         with self._lock:
             if self._idle:
                 return self._idle.pop(0)
@@ -238,7 +238,7 @@ def _limits(gate: Gate | None, slice_s: float) -> tuple[float, float]:
     return (math.inf, math.inf) if gate is None else (slice_s, gate())
 
 
-def _start(count: int, stack: ExitStack) -> _Lanes:
+def _start(count: int, stack: ExitStack) -> _Connections:
     """Start the workers, which end when the stack is closed. Raises OSError."""
     with IMPORTING:
         import subprocess  # noqa: PLC0415 - a small request does without it
@@ -261,14 +261,14 @@ def _start(count: int, stack: ExitStack) -> _Lanes:
             env={name: value for name, value in os.environ.items() if "SWARMCACHE" not in name},
         )
 
-    lanes = _Lanes(controls)
+    connections = _Connections(controls)
     stack.callback(process.wait)
-    stack.callback(lanes.close)
+    stack.callback(connections.close)
 
     expected = worker.greeting()
     if any(worker.receive(control)[0] != expected for control in controls):
         raise PermissionError("the workers are of another version, or have other rights")
-    return lanes
+    return connections
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:

@@ -1,8 +1,9 @@
 """The program of the file workers, and the messages between them and their parent.
 
-The parent starts one process, which forks the workers. Each has a *control socket*, on which it
-gets *lanes*: sockets that a thread of the worker serves, one batch at a time. So a file server with
-a long latency gets many operations from few processes, and one that hangs holds up only its lanes.
+The parent starts one process, which forks the workers. Each has one socket to the parent, over
+which it is sent further connections. A thread of the worker serves each connection, one batch at a
+time. So a file server with a long latency gets many operations from few processes, and one that
+hangs holds up only its connections.
 
 A worker ends when its control socket does, so also when its parent is killed.
 """
@@ -97,23 +98,23 @@ def main(control_fds: list[int]) -> None:
 
 
 def _work(control_fd: int) -> None:
-    """Start a thread for each lane, until the control socket ends or no thread can be started."""
+    """Start a thread for each connection, until the parent ends or no thread can be started."""
     try:
         with socket.socket(fileno=control_fd) as control:
             send(control, greeting())
             while True:
-                _, (lane_fd,) = receive(control)
-                threading.Thread(target=_serve, args=[lane_fd], daemon=True).start()
+                _, (connection_fd,) = receive(control)
+                threading.Thread(target=_serve, args=[connection_fd], daemon=True).start()
     except (OSError, RuntimeError, ValueError):
         _ending.set()
         open_files.close_before_exit()
 
 
-def _serve(lane_fd: int) -> None:
-    """Carry out the batches of one lane. After any failure the parent does the batch itself."""
-    with socket.socket(fileno=lane_fd) as lane:
+def _serve(connection_fd: int) -> None:
+    """Carry out the batches of one connection. After a failure the parent does the batch."""
+    with socket.socket(fileno=connection_fd) as connection:
         while True:
-            task, fds = receive(lane)
+            task, fds = receive(connection)
             try:
                 outcome = _carry_out(fds, *task)
             finally:
@@ -121,7 +122,7 @@ def _serve(lane_fd: int) -> None:
                     os.close(fd)
             if _ending.is_set():
                 return
-            send(lane, outcome)
+            send(connection, outcome)
 
 
 def _carry_out(

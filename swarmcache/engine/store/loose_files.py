@@ -16,7 +16,7 @@ from itertools import islice
 from swarmcache.directories.records.record import Scope
 from swarmcache.directories.store.editor import rescued_path
 from swarmcache.directories.store.registry import Registry
-from swarmcache.directories.store.trash import BIN_PREFIX
+from swarmcache.directories.store.trash import TRASH_PREFIX
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.space import allocated_bytes
@@ -28,7 +28,7 @@ from swarmcache.values.usage import UsageByUser, Use
 
 ENTRIES_PER_STEP = 256  # a few milliseconds
 _OUTPUTS = b"/" + os.fsencode(OUTPUTS_DIRECTORY)
-_COUNTED_TOPS = (BIN_PREFIX, b"/" + VIEW_PREFIX, b"/" + KILLED_PREFIX)
+_COUNTED_TOPS = (TRASH_PREFIX, b"/" + VIEW_PREFIX, b"/" + KILLED_PREFIX)
 
 
 def count_loose_files(disks: Sequence[Registry]) -> Iterator[None]:
@@ -64,7 +64,7 @@ class _Walk:
             yield
 
     def _may_be_loose(self, path: bytes) -> bool:
-        """Whether a path is outside all cached directories, extractions, jobs' trees and bins."""
+        """Whether a path is outside all cached directories, extractions, views and the trash."""
         if path.startswith(_COUNTED_TOPS):
             return False
         covering = self._disk.covering(self._user, path.removeprefix(rescued_path(b"")))

@@ -16,7 +16,7 @@ from contextlib import suppress
 import msgspec
 
 from swarmcache.directories.records.record import PostponedRemoval, Record, Scope
-from swarmcache.directories.store.extraction import entries_of, mark_of
+from swarmcache.directories.store.extraction import entries_of, status_checksum
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.layout.user_tree import User
@@ -36,27 +36,28 @@ def _retire_extractions(registry: Registry) -> None:
     """Migration 1: retires the extractions of 0.14.0 and older, whose members lack their own modes.
 
     No request asks for them again (``UNPACKER_REVISION``). Each stays for the jobs that use it, and
-    its pins pass to the next extraction of its source. Those of 0.3.0 also get a name and marks:
-    that release named the directory after the archive, and recorded only the names of the entries.
+    its pins pass to the next extraction of its source. Those of 0.3.0 also get a name and
+    checksums: that release named the directory after the archive, and recorded only the names of
+    the entries.
     """
     for cached in registry.all():
         record = cached.record
         if record.scope is not Scope.EXTRACTION or record.passes_pins_on:
             continue
 
-        if record.complete and not record.marks:
+        if record.complete and not record.status_checksums:
             old = msgspec.msgpack.decode(registry.records.encoded(record), type=_OldRecord)
             with registry.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
-                record.marks = _marks(record, old, files)
+                record.status_checksums = _checksums(record, old, files)
         record.archive = record.archive or os.path.basename(record.root)
         record.passes_pins_on = True
         registry.save(cached)
 
 
-def _marks(record: Record, old: _OldRecord, files: UserFiles) -> dict[bytes, bytes]:
-    """The marks of the recorded names; none if one of those is missing."""
-    marks = {}
-    for directory in record.stamps:
+def _checksums(record: Record, old: _OldRecord, files: UserFiles) -> dict[bytes, bytes]:
+    """The status checksums of the recorded names; none if one of those is missing."""
+    checksums = {}
+    for directory in record.directory_hashes:
         names = set(old.contents.get(directory, ()))
         found = [
             (base, status)
@@ -65,8 +66,8 @@ def _marks(record: Record, old: _OldRecord, files: UserFiles) -> dict[bytes, byt
         ]
         if names - {zlib.crc32(base) for base, _ in found} or not (found or directory):
             return {}
-        marks[directory] = array("I", (mark_of(*item) for item in found)).tobytes()
-    return marks
+        checksums[directory] = array("I", (status_checksum(*item) for item in found)).tobytes()
+    return checksums
 
 
 class _OldClaim(msgspec.Struct, tag="claim"):

@@ -196,7 +196,7 @@ class SpaceAccount:
 
     @contextmanager
     def taking_over(self, earmarks: Collection[Earmark]) -> Iterator[list[Earmark]]:
-        """Lock the account, and free its earmarked room for the block, which claims that room.
+        """Lock the account, and free its earmarked room for the block, which reserves that room.
 
         Yields the earmarks that it has released. If the block is refused, the room stays earmarked.
         So no other request ever finds it free.

@@ -70,8 +70,8 @@ class _Tally:
             for version_id in list(cached.kept):
                 self._through_directories[version_id] += [(reason, user) for user in users]
 
-        for trash_bin in registry.trash.bins():
-            self.usage[trash_bin.record.user.name, Use.IDLE] += trash_bin.left.size_bytes
+        for trashed in registry.trash.copies():
+            self.usage[trashed.record.user.name, Use.IDLE] += trashed.left.size_bytes
 
     def add_replicas(self, disk: CacheDir) -> None:
         newest_s = disk.store.newest_evictable_s()

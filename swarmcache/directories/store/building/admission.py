@@ -1,8 +1,9 @@
 """The room of a copy under construction: reserved first, charged as used, and freed on an abort.
 
-``min_age`` protects a file because a job has got its path. A build's own requests count as uses
-too, so the files that no job has got are marked as *ungiven*, and may go with an unfinished copy at
-any age (``LargeFileHolds``).
+Example: a request is killed after half of a directory's large files, and a second request needs the
+room. ``min_age`` would protect those files, since the build's own requests count as uses. But no
+job has their paths. So they are in ``LargeFileHolds.build_only``, and may go with the copy at any
+age.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def demand_for(record: Record, size_bytes: int, inodes: int) -> Demand:
     return Demand(FileVersion(record.root, 0, 0), total_bytes, inodes, copies, record.user.name)
 
 
-class Allowance:
+class ReservedRoom:
     """The space reserved for one build, which shrinks as the build writes. Thread-safe."""
 
     def __init__(
@@ -84,18 +85,18 @@ class Allowance:
             self._partials.give_back(self._reservation)
 
 
-def mark_ungiven(
+def note_build_only(
     disk: Registry,
     disks: Sequence[Registry],
     present: Collection[VersionId],
     resumed: Collection[VersionId],
 ) -> None:
-    """Mark those held files that ``min_age`` does not protect now, before the build uses them."""
-    ungiven, streamed = disk.holds.ungiven, disk.replicas.hooks.streamed
-    ungiven.update([key for key in (*present, *resumed) if key in streamed])
+    """Note those held files that ``min_age`` does not protect now, before the build uses them."""
+    build_only, streamed = disk.holds.build_only, disk.replicas.hooks.streamed
+    build_only.update([key for key in (*present, *resumed) if key in streamed])
 
-    unknown = set(present) - ungiven
-    ungiven.update(unknown)  # first, so that a job that gets one meanwhile removes its mark
+    unknown = set(present) - build_only
+    build_only.update(unknown)  # first, so that a job that gets one meanwhile takes it off the list
     try:
         young = {key for each in disks for key in _young_among(each, unknown)}
     except LocalError:
@@ -109,15 +110,15 @@ def release_after_abort(disk: Registry, disks: Sequence[Registry], cached: Cache
     A file that arrives later is a single copy, because ``large_bytes`` would not count it. Like a
     streamed file, it is exempt from ``min_age`` until a job asks for it.
     """
-    record, ungiven = cached.record, disk.holds.ungiven
+    record, build_only = cached.record, disk.holds.build_only
     arrived = {key for each in disks for key in _stored_among(each, list(cached.kept))}
-    late = (cached.kept - arrived) & ungiven
+    late = (cached.kept - arrived) & build_only
     disk.replicas.hooks.streamed.update(dict.fromkeys(late, time.monotonic()))
 
     if not record.used_s:  # no job has the copy, so a given file stays for its own sake
-        arrived &= ungiven
+        arrived &= build_only
         with disk.lock:
-            record.guests = [guest for guest in record.guests if guest in ungiven]
+            record.guests = [key for key in record.guests if key in build_only]
     disk.holds.keep_only(cached, arrived.union(held_replicas(record)))
 
 

@@ -82,7 +82,7 @@ class CopyState:
         return record.scope is Scope.DIRECTORY and is_within(source.root, record.root)
 
     def is_on_file_system_of(self, source: DirectorySource) -> bool:
-        """Whether equal marks mean the same file here and in the source."""
+        """Whether equal fingerprints mean the same file here and in the source."""
         record = self.record
         if record.identity is not None:
             return is_on_same_file_system(source, record.identity)
@@ -147,14 +147,14 @@ class CopyState:
         return found, others
 
     def _same_files(self, root: bytes, entries: Sequence[Entry]) -> Iterator[tuple[Entry, Entry]]:
-        """Yield each entry that this state has with the same real path and marks, and its own."""
+        """Yield each entry with its own entry in this state, if path and fingerprint agree."""
         # A file that was reached through a link may be at the link's target too.
         by_path = {entry.source: entry for entry in entries if entry.source}
         by_path |= {os.path.join(root, b"") + entry.name: entry for entry in entries}
 
         for path, theirs in self.files_at(sorted(by_path)):
             ours = by_path[path]
-            # A link may now lead to another file, whose marks can be the same.
+            # A link may now lead to another file, whose fingerprint can be the same.
             if is_same_file(ours, theirs) and ours.real_path(root) == (theirs.source or path):
                 yield ours, theirs
 
@@ -204,11 +204,12 @@ def overlapping_copies(disk: Registry, source: DirectorySource) -> list[CachedDi
 
 @dataclass(slots=True)
 class Unfinished:
-    """A segment of which a copy has some small files. Their ``digests`` are concatenated.
+    """A segment of which a copy has some small files, but not all.
 
-    ``lacking``: the others, each with its place among the digests. ``examined_ns``: when the kept
-    files were found intact; 0 if there are none. ``changed``: the encoded entries of those that it
-    lacked, and of ``KeptFiles.from_parts``.
+    ``digests``: one for each file, concatenated; zeros for those still ``lacking``, which maps each
+    name to its offset there. ``examined_ns``: when the kept files were found intact; 0 if there are
+    none. ``changed``: the encoded entries that it lacked at first, and those of
+    ``KeptFiles.from_parts``.
     """
 
     digests: bytearray
@@ -344,8 +345,8 @@ class KeptFiles:
         if not self._check.is_small_copy(path, entry, status):
             return
 
-        is_borrowed = known.check.is_borrowed(known.segment, entry, status)
-        if not is_borrowed and not self._check.attributes.has_right_ones(entry, status):
+        is_site_file = known.check.is_site_file(known.segment, entry, status)
+        if not is_site_file and not self._check.attributes.has_right_ones(entry, status):
             return
         is_untouched = known.is_checked and known.check.is_untouched(known.segment, status)
         if is_untouched or digest_on_disk(self._files, self._record, entry) == known.digest:

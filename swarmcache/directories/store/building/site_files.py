@@ -16,7 +16,13 @@ from itertools import groupby
 
 from swarmcache.directories.logic.indexes import span_of
 from swarmcache.directories.logic.overlaps import Size
-from swarmcache.directories.logic.site import SITE_UID, Loan, Lot, is_shareable, may_share
+from swarmcache.directories.logic.site import (
+    SITE_UID,
+    SiteLinks,
+    SiteSegment,
+    is_shareable,
+    may_share,
+)
 from swarmcache.directories.records.charges import entry_bytes
 from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.directories.store.building.copy_states import CopyState, Matches
@@ -72,14 +78,14 @@ class SiteFiles:
                 for cached in site_copies(disk, source, wanted.values())
             ]
 
-        lenders: set[CopyState] = set()
+        site_ids: set[CopyState] = set()
         with disk.gate.visit():
             for index, segment in wanted.items():
                 found = self._find(segment)
                 if found:
                     self.offered[index] = segment
-                    lenders.update(file.copy for file in found)
-        self._copies = [copy for copy in self._copies if copy in lenders]
+                    site_ids.update(file.copy for file in found)
+        self._copies = [copy for copy in self._copies if copy in site_ids]
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -114,8 +120,8 @@ class SiteFiles:
             with self.disk.files(copy.record.user) as of_root:
                 for file in its_files:
                     own = ours.status(os.path.join(self._root, file.ours.name))
-                    lent = of_root.status(file.path)
-                    if own is None or lent is None or not os.path.samestat(own, lent):
+                    roots = of_root.status(file.path)
+                    if own is None or roots is None or not os.path.samestat(own, roots):
                         yield file
 
     def _find(self, segment: Segment) -> list[SiteFile]:
@@ -138,7 +144,7 @@ class SiteFiles:
                     found.setdefault(file.ours.name, file)
         return list(found.values())
 
-    def loans_for(self, files: Collection[SiteFile]) -> list[Loan]:
+    def site_links_for(self, files: Collection[SiteFile]) -> list[SiteLinks]:
         """The bytes and inodes that these files share with each segment of a site copy."""
         block_bytes = self.disk.charges.block_bytes
         sizes: defaultdict[tuple[CopyState, int], Size] = defaultdict(Size)
@@ -147,38 +153,37 @@ class SiteFiles:
             sizes[file.copy, file.index] += Size(size_bytes, 1)
 
         return [
-            Loan(self._lot(copy, index), size.size_bytes, size.inodes)
+            SiteLinks(self._site_segment(copy, index), size.size_bytes, size.inodes)
             for (copy, index), size in sizes.items()
         ]
 
-    def _lot(self, copy: CopyState, index: int) -> Lot:
-        """The *lot* of a site copy's segment: its lendable files, accounted for as one unit.
-
-        The lot is created by its first loan.
-        """
+    def _site_segment(self, copy: CopyState, index: int) -> SiteSegment:
+        """A site copy's ``SiteSegment``, which the first link to one of its files makes."""
         disk, record = self.disk, copy.record
-        if index in record.lots:
-            return record.lots[index]
+        if index in record.site_segments:
+            return record.site_segments[index]
 
         with disk.gate.visit():
             plain = list(filter(record.is_plain, copy.listing.segment(index).values()))
         block_bytes = disk.charges.block_bytes
         size_bytes = sum(entry_bytes(entry, record, block_bytes, replica=False) for entry in plain)
-        lot = Lot(record.directory_id, os.urandom(_TOKEN_BYTES), size_bytes, len(plain))
+        site_segment = SiteSegment(
+            record.directory_id, os.urandom(_TOKEN_BYTES), size_bytes, len(plain)
+        )
 
         with disk.lock:
-            lot = record.lots.setdefault(index, lot)
+            site_segment = record.site_segments.setdefault(index, site_segment)
             cached = disk.get(record.directory_id)
             if cached is not None and cached.record is record:
                 cached.saved = False
-                disk.charges.update_loans(record)
-        return lot
+                disk.charges.update_site_links(record)
+        return site_segment
 
 
 def site_copies(
     disk: Registry, source: DirectorySource, segments: Iterable[Segment]
 ) -> list[CachedDirectory]:
-    """The copies that may lend files of these segments to the user of a source directory."""
+    """The copies that may have files of these segments for the user of a source directory."""
     # Another daemon than root's could not check access, and its user could change the files.
     if os.geteuid() != SITE_UID or source.uid == SITE_UID:
         return []

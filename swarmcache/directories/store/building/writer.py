@@ -1,14 +1,16 @@
 """Puts single entries into a copy that jobs may be using.
 
-A scan *owns* a name unless another request may have cached a later state of it. A *skeleton* is a
-directory whose files are links to their originals until the build replaces them.
+Example: job A reads ``d/x`` through the link ``d``, while the request of job B makes ``d`` a
+directory. B swaps in a link farm, a directory of links to the originals, and then replaces them one
+by one.
 
 Another request can lead a job into the tree at any time. So each file of a new copy is written
 without a name (``O_TMPFILE``), and then linked. On ZFS such a link waits for a sync, so the file is
-written aside and renamed instead.
+written under another name and renamed instead.
 
-Invariant: a name changes by one rename, and only while the build's scan owns it. Both happen under
-the lock of the replicas, which requests for single files take as well.
+Invariant: a name changes by one rename, and only if no other request may have cached a later state
+of it (``logic/recency.py``). Both happen under the lock of the replicas, which requests for single
+files take as well.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from itertools import groupby
 
 from swarmcache.directories.logic.layout import JOURNAL_SUFFIXES
 from swarmcache.directories.logic.plan import Clearing
-from swarmcache.directories.logic.recency import Owner
-from swarmcache.directories.records.owners import ScanView, outdated
+from swarmcache.directories.logic.recency import Winner
+from swarmcache.directories.records.owners import ScanPrecedence, outdated
 from swarmcache.directories.records.record import Listing, Record, Scope
 from swarmcache.directories.store.building.planning import is_replica_for
 from swarmcache.directories.store.building.site_files import SiteFile
@@ -30,7 +32,7 @@ from swarmcache.directories.store.checks import CopyCheck
 from swarmcache.directories.store.open_paths import paths_in_use
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.single_files import make_parents
-from swarmcache.directories.store.surplus import owner_of
+from swarmcache.directories.store.surplus import winner_at
 from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
 from swarmcache.engine.wire.snapshot import Entry, Kind, PackedFile
 from swarmcache.errors import LocalError
@@ -46,27 +48,32 @@ class Writer:
     """
 
     def __init__(
-        self, disk: Registry, record: Record, listing: Listing, view: ScanView, files: UserFiles
+        self,
+        disk: Registry,
+        record: Record,
+        listing: Listing,
+        precedence: ScanPrecedence,
+        files: UserFiles,
     ) -> None:
         self._disk = disk
         self._record = record
         self._listing = listing
-        self._view = view
+        self._precedence = precedence
         self._files = files
         self._check = CopyCheck(disk, record, listing, files)
         self._attributes = self._check.attributes
-        self.twins: dict[bytes, VersionId] = {}  # those that ``put_link`` has made or found
+        self.extra_links: dict[bytes, VersionId] = {}  # those that ``put_link`` has made or found
         self.replaced: list[bytes] = []  # the paths whose entries it has replaced or removed
 
     def make_root(self) -> None:
         """Create the copy's top directory. A job's file in its place stays, and the copy fails."""
         record = self._record
-        for name in sorted(record.stamps):
+        for name in sorted(record.directory_hashes):
             self._files.make_removable(record.path_of(name))
 
         status = self._files.status(record.root)
         if not is_directory(status):
-            self._require_owned(record.root)
+            self._require_newest(record.root)
         make_parents(self._disk, self._files, record.user, record.root)
 
         if status is not None and not is_directory(status):
@@ -75,21 +82,21 @@ class Writer:
             # A job may be reading the original through a link here.
             if is_listed or self._files.link_text(record.root) == record.root:
                 self.replaced.append(record.root)
-                self._make_skeleton(b"")
+                self._make_link_farm(b"")
 
     def clear(self, entry: Entry, clearing: Clearing) -> None:
-        """Replace what is in an entry's way with a skeleton or with a link to the original."""
+        """Replace what is in an entry's way with a link farm or with a link to the original."""
         path = self._record.path_of(entry.name)
-        self._require_owned(path)
+        self._require_newest(path)
         self.replaced.append(path)
-        if clearing is Clearing.SKELETON:
-            self._make_skeleton(entry.name)
+        if clearing is Clearing.LINK_FARM:
+            self._make_link_farm(entry.name)
             return
 
         self._remove_journals(entry)
         if entry.kind is not Kind.ORIGINAL:
             for path_below, _ in self._files.walk(path, lambda _: True):
-                self._require_owned(path_below)
+                self._require_newest(path_below)
 
         if self._may_stay_a_directory(entry) and self._is_entered(path):
             return
@@ -179,14 +186,14 @@ class Writer:
             if entry.name.startswith(prefix)
         )
 
-    def _make_skeleton(self, name: bytes) -> None:
-        """Put a skeleton at a name, unless a directory is there."""
+    def _make_link_farm(self, name: bytes) -> None:
+        """Put a link farm at a name, unless a directory is there."""
         record = self._record
         path = record.path_of(name)
         if record.scope is Scope.SELECTION:  # like a single file, it knows only some of the names
             make_parents(self._disk, self._files, record.user, path + b"/.")
         if not is_directory(self._files.status(path)):
-            self._disk.editor.make_skeleton(self._files, record, path, self._entries_below(name))
+            self._disk.editor.make_link_farm(self._files, record, path, self._entries_below(name))
 
     def link_site_files(
         self, offered: list[SiteFile], pack: memoryview, files: list[PackedFile], *, fresh: bool
@@ -223,12 +230,16 @@ class Writer:
                 return False
             if not has_content or not files.is_copy(status, file.ours):
                 return False
-            if not self._attributes.can_be_borrowed(status, file.ours):
+            if not self._attributes.can_be_linked(status, file.ours):
                 return False
             if self._disk.editor.linked_replica(of_root, file.path):  # its ctime must stay
                 return False
 
-            if fresh and self._view.owner(path) is Owner.THIS and files.link_open_file(fd, path):
+            if (
+                fresh
+                and self._precedence.winner(path) is Winner.THIS
+                and files.link_open_file(fd, path)
+            ):
                 return True
 
             present = files.status(path)
@@ -259,7 +270,7 @@ class Writer:
         writable = self._record.writable_among([entry.name for _, entry in files])
         present = set(linked)
         if fresh:
-            owned = self._owned_among(files, skipped=writable | present)
+            owned = self._newest_among(files, skipped=writable | present)
             present |= self._files.create(
                 self._record.root, pack, owned, self._attributes.by_rights
             )
@@ -275,14 +286,13 @@ class Writer:
                 self.put_link(self._listing.index_of(link.name), link)
         return adopted
 
-    def _owned_among(self, files: list[PackedFile], skipped: Set[bytes]) -> list[PackedFile]:
-        """The files whose names this scan owns."""
-        view, path_of = self._view, self._record.path_of
+    def _newest_among(self, files: list[PackedFile], skipped: Set[bytes]) -> list[PackedFile]:
+        precedence, path_of = self._precedence, self._record.path_of
         if skipped:
             files = [file for file in files if file[1].name not in skipped]
-        if not view.contested:
+        if not precedence.contested:
             return files
-        return [file for file in files if view.owner(path_of(file[1].name)) is Owner.THIS]
+        return [file for file in files if precedence.winner(path_of(file[1].name)) is Winner.THIS]
 
     def _put_small(self, entry: Entry, data: memoryview, *, writable: bool) -> bool:
         """Write a file from a pack, unless it is there. Returns whether a replica is there."""
@@ -325,12 +335,12 @@ class Writer:
 
         large = self._record.large_files.get(entry.target)
         if entry.kind is Kind.HARD_LINK and large is not None:
-            self.twins[entry.name] = self._record.twins[entry.name] = large.version_id
+            self.extra_links[entry.name] = self._record.extra_links[entry.name] = large.version_id
 
     def _create_link(self, entry: Entry, status: os.stat_result | None) -> None:
         path = self._record.path_of(entry.name)
         if entry.kind is Kind.DIRECTORY:
-            self._require_owned(path)
+            self._require_newest(path)
             self._files.directory(path, make=True)
             return
 
@@ -366,7 +376,7 @@ class Writer:
         path = self._record.path_of(entry.name)
         with self._disk.replicas.lock:
             if not current:
-                self._require_owned(path)
+                self._require_newest(path)
             status = self._files.status(path)
             if is_directory(status):  # it has appeared since the plan
                 raise outdated(path)
@@ -390,14 +400,20 @@ class Writer:
                 self._disk.editor.remove(self._files, path)
 
     def remove(self, path: bytes) -> None:
-        """Remove a surplus file or empty directory, unless a later request has sighted it."""
+        """Remove a surplus file or empty directory, unless a later request has seen it."""
         with self._disk.replicas.lock:
-            if owner_of(self._disk, self._view, path, self._files.status(path)) is Owner.THIS:
+            if (
+                winner_at(self._disk, self._precedence, path, self._files.status(path))
+                is Winner.THIS
+            ):
                 self._disk.editor.remove(self._files, path)
                 if self._files.status(path) is None:  # a directory stays unless it is empty
                     self.replaced.append(path)
 
-    def _require_owned(self, path: bytes) -> None:
-        """Raise SourceChanged unless this scan owns the path."""
-        if owner_of(self._disk, self._view, path, self._files.status(path)) is not Owner.THIS:
+    def _require_newest(self, path: bytes) -> None:
+        """Raise SourceChanged unless this scan may change the path."""
+        if (
+            winner_at(self._disk, self._precedence, path, self._files.status(path))
+            is not Winner.THIS
+        ):
             raise outdated(path)

@@ -1,9 +1,10 @@
 """What one view is charged for: all its files that no shared copy or replica is charged for.
 
-A measurement finds those, but comes seconds later. So a view *inherits* the charge of a file at the
-moment at which its former owner is relieved of it.
+Example: job A has hard links to a cached directory in its view, and job B updates that directory.
+The old files stay on the disk for A alone. A measurement of A's view finds them, but comes seconds
+later. So their charge is transferred to the view at the moment at which the copy stops paying.
 
-Invariant: an inherited charge ends only as far as a measurement has taken it over, or with a
+Invariant: a transferred charge ends only as far as a measurement has taken it over, or with a
 measurement that began after the files had lost their former names.
 """
 
@@ -24,31 +25,31 @@ class ViewCharge:
         self._lock = threading.Lock()
         self._measured = NOTHING  # with what requests have added since
         self._measured_linked = NOTHING
-        self._inherited = NOTHING
-        self._begun = self._ended = 0  # count the blocks of ``inheriting``
+        self._transferred = NOTHING
+        self._begun = self._ended = 0  # count the blocks of ``transferring``
 
     @property
     def total(self) -> Size:
         with self._lock:
-            return self._measured + self._inherited
+            return self._measured + self._transferred
 
     @property
     def linked(self) -> Size:
         """The part for files that other views may have too."""
         with self._lock:
-            return self._measured_linked + self._inherited
+            return self._measured_linked + self._transferred
 
     @property
     def is_estimate(self) -> bool:
-        """Whether a measurement would now replace an inherited charge by the exact one."""
+        """Whether a measurement would now replace a transferred charge by the exact one."""
         with self._lock:
-            return self._inherited != NOTHING and self._begun == self._ended
+            return self._transferred != NOTHING and self._begun == self._ended
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
         with self._lock:
             yield
-            self._on_change(self._measured + self._inherited)
+            self._on_change(self._measured + self._transferred)
 
     def add(self, size: Size) -> None:
         """Count what a request has put into the view."""
@@ -57,13 +58,13 @@ class ViewCharge:
 
     def clear(self) -> None:
         with self._changing():
-            self._measured = self._measured_linked = self._inherited = NOTHING
+            self._measured = self._measured_linked = self._transferred = NOTHING
 
     @contextmanager
-    def inheriting(self, size: Size) -> Iterator[None]:
+    def transferring(self, size: Size) -> Iterator[None]:
         """Count files of the view from now on, which lose their other names during the block."""
         with self._changing():
-            self._inherited += size
+            self._transferred += size
             self._begun += 1
         try:
             yield
@@ -72,14 +73,14 @@ class ViewCharge:
                 self._ended += 1
 
     def begin_measurement(self) -> int:
-        """Returns the mark for ``end_measurement``."""
+        """Returns the first argument of ``end_measurement``."""
         with self._lock:
             return self._ended
 
-    def end_measurement(self, mark: int, total: Size, linked: Size) -> None:
+    def end_measurement(self, ended_before: int, total: Size, linked: Size) -> None:
         """Take the result. ``linked``: the part of the ``total`` for files with several names."""
         with self._changing():
-            has_seen_all = mark == self._begun
-            seen = self._inherited if has_seen_all else total - self._measured
-            self._inherited -= seen
+            has_seen_all = ended_before == self._begun
+            seen = self._transferred if has_seen_all else total - self._measured
+            self._transferred -= seen
             self._measured, self._measured_linked = total, linked

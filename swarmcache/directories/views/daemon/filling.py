@@ -1,7 +1,7 @@
 """Puts shared copies into a view: single files, cached directories and extractions.
 
-A directory's tree is made from its snapshot, and an extraction's from its marks. So it has nothing
-that other jobs have added to the shared copy.
+A directory's tree is made from its snapshot, and an extraction's from its status checksums. So it
+has nothing that other jobs have added to the shared copy.
 
 Invariant: all files of a tree that one request has made belong to one snapshot.
 """
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.logic.provenance import has_mtime
-from swarmcache.directories.logic.views import Version
+from swarmcache.directories.logic.views import EntryVersion
 from swarmcache.directories.records.record import (
     CachedDirectory,
     LargeFile,
@@ -29,9 +29,9 @@ from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
 from swarmcache.directories.views.daemon.merging import (
     EntryMaker,
+    FillOptions,
     Merge,
     NewLink,
-    Order,
     SharedEntry,
 )
 from swarmcache.directories.views.daemon.relinking import (
@@ -48,13 +48,13 @@ from swarmcache.values.globs import Globs
 from swarmcache.values.locations import LINK_MTIME_NS
 from swarmcache.values.paths import is_below, parent_of, with_ancestors
 
-# Of a name in its directory, and in the record of what the view was given.
+# Of a name in its directory, and in the view's ledger.
 _NAME_BYTES = 192
 _BATCH_ENTRIES = 512
 
 
 @dataclass
-class Findings:
+class FillResult:
     """The result of a request.
 
     ``elsewhere``: the symbolic links that stand for a large file, each with its size and mtime.
@@ -69,25 +69,25 @@ class ViewFiller:
     """Carries out one request. Methods raise OSError and LocalError."""
 
     def __init__(
-        self, directory: Disk, view: View, files: UserFiles, shared: UserFiles, order: Order
+        self, directory: Disk, view: View, files: UserFiles, shared: UserFiles, options: FillOptions
     ) -> None:
         self._disk = directory.registry
         self._view = view
         self._shared = shared
-        self._on_progress = order.on_progress
-        self._writable = Globs(order.writable)
-        self._maker = EntryMaker(directory, view, files, shared, order)
+        self._on_progress = options.on_progress
+        self._writable = Globs(options.writable)
+        self._maker = EntryMaker(directory, view, files, shared, options)
         self._merge = Merge(view, files, shared, self._maker)
         self._user_directory = self._disk.replicas.tree.directory(view.user)
         self._elsewhere: list[tuple[bytes, int, int]] = []
 
-    def fill(self, paths: Sequence[bytes]) -> Findings:
+    def fill(self, paths: Sequence[bytes]) -> FillResult:
         """Raises NoSpace, CopyChanged."""
         with self._merge.changing():
             for path in paths:
                 self._on_progress()
                 self._add(path)
-        return Findings(self._elsewhere, self._merge.has_conflict)
+        return FillResult(self._elsewhere, self._merge.has_conflict)
 
     def _add(self, path: bytes) -> None:
         status = self._shared.status(path)
@@ -111,14 +111,16 @@ class ViewFiller:
             try:
                 self._add_tree(cached)
             except CopyChanged:
-                cached.last_exact_check = None  # so that the job's next request finds the change
+                cached.last_full_check = None  # so that the job's next request finds the change
                 raise
 
     def _size_of_tree(self, record: Record) -> Size:
         """The room for a new tree, without its real copies."""
         if self._merge.has_given(record.root):
             return NOTHING
-        directories = len(record.marks if record.scope is Scope.EXTRACTION else record.stamps)
+        directories = len(
+            record.status_checksums if record.scope is Scope.EXTRACTION else record.directory_hashes
+        )
         size_bytes = directories * self._disk.charges.block_bytes + record.inodes * _NAME_BYTES
         has_costly_links = counts_links_as_inodes(self._disk.replicas.root.fd)
         return Size(size_bytes, max(directories, record.inodes * has_costly_links))
@@ -200,7 +202,7 @@ class ViewFiller:
 
         large = record.large_files.get(file.name)
         if large is not None and self._stays_a_link(record, entry, file, large):
-            version = Version(zlib.crc32(large.version_id), file.size_bytes, file.mtime_ns)
+            version = EntryVersion(zlib.crc32(large.version_id), file.size_bytes, file.mtime_ns)
             self._merge.add(path, NewLink(large.copy, LINK_MTIME_NS, version))
             self._elsewhere.append((path, file.size_bytes, file.mtime_ns))
             return

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
-from swarmcache.directories.views.daemon.merging import Order
+from swarmcache.directories.views.daemon.merging import FillOptions
 from swarmcache.directories.views.daemon.relinking import CopyChanged
 from swarmcache.directories.views.daemon.store import Views
 from swarmcache.disk import Cache
@@ -78,7 +78,9 @@ def change_view(
 
     sources = [path.removeprefix(view) for path in request.paths]
     try:
-        findings = views.fill(user, top, sources, Order(request.writable, as_user, on_progress))
+        findings = views.fill(
+            user, top, sources, FillOptions(request.writable, as_user, on_progress)
+        )
     except CopyChanged:
         return [ViewNews(must_repeat=True)]
 

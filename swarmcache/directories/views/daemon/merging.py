@@ -1,5 +1,8 @@
 """Applies the merge of ``logic/views.py`` to the names of one view, and records what it gives.
 
+Example: a job requests a directory again after another job has updated the shared copy. Each name
+that the first job has left alone gets a link to the new file, and the ledger lists that link.
+
 A new directory is filled under a hidden name and then renamed, so a job sees all of it or nothing.
 """
 
@@ -18,14 +21,14 @@ from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.logic.views import (
     DIRECTORY,
     GIVEN_DIRECTORY,
+    EntryVersion,
     Given,
     Step,
-    Version,
     step_for,
 )
-from swarmcache.directories.records.given import DRAFT_NAME, encode_given
+from swarmcache.directories.records.given import PENDING_NAME, encode_given
 from swarmcache.directories.records.record import Record, Scope
-from swarmcache.directories.store.building.admission import Allowance
+from swarmcache.directories.store.building.admission import ReservedRoom
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.user_files import UserFiles, is_directory
 from swarmcache.directories.views.daemon.relinking import CopyChanged, Found
@@ -46,7 +49,7 @@ _COPY_STEP_BYTES = 64 << 20
 _NOT_LINKABLE = (errno.EMLINK, errno.EPERM)
 
 
-class Order(NamedTuple):
+class FillOptions(NamedTuple):
     """What a request says besides its paths.
 
     ``writable``: globs of the files that become real copies. ``as_user``: a context in which the
@@ -71,7 +74,7 @@ class SharedEntry(NamedTuple):
     is_copied: bool = False
 
     @property
-    def state(self) -> Version:
+    def state(self) -> EntryVersion:
         return state_of(self.status)
 
 
@@ -83,11 +86,11 @@ class NewLink(NamedTuple):
 
     text: bytes
     mtime_ns: int
-    stands_for: Version | None = None
+    stands_for: EntryVersion | None = None
 
     @property
-    def state(self) -> Version:
-        return self.stands_for or Version(zlib.crc32(self.text), len(self.text), self.mtime_ns)
+    def state(self) -> EntryVersion:
+        return self.stands_for or EntryVersion(zlib.crc32(self.text), len(self.text), self.mtime_ns)
 
 
 class Merge:
@@ -124,16 +127,16 @@ class Merge:
         """Show the job the new directories when the block ends, or discard them if it fails."""
         try:
             yield
-            self._draft_record()
+            self._write_pending_ledger()
             self._show_new_directories()
         except BaseException:
             try:
                 self._discard_new_directories()
             finally:
-                self._draft_record()
-                self._commit_record()
+                self._write_pending_ledger()
+                self._commit_ledger()
             raise
-        self._commit_record()
+        self._commit_ledger()
 
     # --- single names -------------------------------------------------------------------------
 
@@ -157,8 +160,8 @@ class Merge:
         """Make a directory if the merge says so. Returns whether the view is newly given one."""
         found = self._files.status(self._view.top + path)
         if self._step(path, found, DIRECTORY) is Step.FOLLOW:
-            aside = ASIDE_PREFIX + secrets.token_hex(8)
-            self._make_directory(path, self._view.top + b"/" + aside.encode())
+            hidden_path = ASIDE_PREFIX + secrets.token_hex(8)
+            self._make_directory(path, self._view.top + b"/" + hidden_path.encode())
             return True
 
         if found is not None and not is_directory(found):
@@ -267,7 +270,7 @@ class Merge:
                     self._files.unlink(place)
             self._changes[path] = None
 
-    def _step(self, path: bytes, found: os.stat_result | None, shared: Version | None) -> Step:
+    def _step(self, path: bytes, found: os.stat_result | None, shared: EntryVersion | None) -> Step:
         given = self._given.get(path)
         step = step_for(given, _state_in_view(found, given), shared)
         self.has_conflict |= step is Step.CONFLICT
@@ -287,15 +290,15 @@ class Merge:
                 os.utime(fd, ns=(status.st_atime_ns, status.st_mtime_ns))
 
         for path in self._tops_of_new():
-            aside, place = self._new[path], self._view.top + path
+            hidden_path, place = self._new[path], self._view.top + path
             if self._files.status(place) is None:
-                if not self._files.move(aside, place):
+                if not self._files.move(hidden_path, place):
                     raise OSError(0, f"cannot create {os.fsdecode(place)}")
                 continue
 
-            self._files.exchange(aside, place)
-            with self._view.unlinking(self._files, aside):
-                self._files.unlink(aside)
+            self._files.exchange(hidden_path, place)
+            with self._view.unlinking(self._files, hidden_path):
+                self._files.unlink(hidden_path)
 
     def _discard_new_directories(self) -> None:
         hidden = {top for top in self._tops_of_new() if self._files.status(self._new[top])}
@@ -307,26 +310,26 @@ class Merge:
             self._view.empty_directory(self._files, self._new[top], lambda: None)
             self._files.rmdir(self._new[top])
 
-    def _draft_record(self) -> None:
+    def _write_pending_ledger(self) -> None:
         if not self._changes:
             return
 
         content = encode_given(self._changes)
-        path = self._view.top + b"/" + DRAFT_NAME
+        path = self._view.top + b"/" + PENDING_NAME
         entry = Entry(b"", Kind.FILE)
         with self._files.new_file(
             entry, lambda fd: write_all(fd, content, 0), _READABLE
         ) as scratch:
             self._files.rename(scratch, path)
 
-    def _commit_record(self) -> None:
+    def _commit_ledger(self) -> None:
         if self._changes:
             view_fd = self._files.directory(self._view.top)
-            os.rename(DRAFT_NAME, self._given.next_name, src_dir_fd=view_fd, dst_dir_fd=view_fd)
+            os.rename(PENDING_NAME, self._given.next_name, src_dir_fd=view_fd, dst_dir_fd=view_fd)
             self._given.note_written(self._changes, view_fd)
 
 
-def _state_in_view(found: os.stat_result | None, given: Given | None) -> Version | None:
+def _state_in_view(found: os.stat_result | None, given: Given | None) -> EntryVersion | None:
     """What the merge is told of an entry. A link that ``run`` has made is no change by the job."""
     if found is None:
         return None
@@ -335,8 +338,8 @@ def _state_in_view(found: os.stat_result | None, given: Given | None) -> Version
     return DIRECTORY if stat.S_ISDIR(found.st_mode) else state_of(found)
 
 
-def state_of(status: os.stat_result) -> Version:
-    return Version(status.st_ino, status.st_size, status.st_mtime_ns)
+def state_of(status: os.stat_result) -> EntryVersion:
+    return EntryVersion(status.st_ino, status.st_size, status.st_mtime_ns)
 
 
 class EntryMaker:
@@ -346,7 +349,7 @@ class EntryMaker:
     """
 
     def __init__(
-        self, directory: Disk, view: View, files: UserFiles, shared: UserFiles, order: Order
+        self, directory: Disk, view: View, files: UserFiles, shared: UserFiles, options: FillOptions
     ) -> None:
         """``files`` is for the view and ``shared`` for the copies, so that each keeps its place."""
         self._directory = directory
@@ -354,7 +357,7 @@ class EntryMaker:
         self._view = view
         self._files = files
         self._shared = shared
-        self._order = order
+        self._options = options
         self._copies: dict[int, bytes] = {}  # the place of each real copy, by the shared inode
 
     def put(self, source: SharedEntry | NewLink, place: bytes) -> Given:
@@ -382,15 +385,17 @@ class EntryMaker:
         return NewLink(text, source.status.st_mtime_ns, source.state)
 
     @contextmanager
-    def room(self, size: Size) -> Iterator[Allowance]:
+    def room(self, size: Size) -> Iterator[ReservedRoom]:
         """Reserve room for the block, and charge it to the view. Raises NoSpace."""
         record = Record(self._view.user, self._view.top, Scope.DIRECTORY)
-        allowance = Allowance(self._directory, record, size.size_bytes, size.inodes, may_evict=True)
+        reserved = ReservedRoom(
+            self._directory, record, size.size_bytes, size.inodes, may_evict=True
+        )
         try:
-            yield allowance
+            yield reserved
         finally:
             self._view.charge.add(size)
-            allowance.close()
+            reserved.close()
 
     def _rename(self, scratch: str, place: bytes) -> None:
         with self._view.unlinking(self._files, place):  # it may have an older version
@@ -425,10 +430,10 @@ class EntryMaker:
         entry = Entry(b"", Kind.FILE, mtime_ns=status.st_mtime_ns)
         size = Size(in_blocks(status.st_size, self._disk.charges.block_bytes), 1)
 
-        with self._opened(source) as source_fd, self.room(size) as allowance:
+        with self._opened(source) as source_fd, self.room(size) as reserved:
 
             def fill(fd: int) -> None:
-                self._copy_content(fd, source_fd, status.st_size, allowance)
+                self._copy_content(fd, source_fd, status.st_size, reserved)
 
             with self._files.new_file(entry, fill, attributes) as scratch:
                 self._rename(scratch, place)
@@ -439,7 +444,7 @@ class EntryMaker:
         """Open a file as the user, who could have moved a file of another user to its path."""
         with ExitStack() as stack:
             try:
-                with self._order.as_user():
+                with self._options.as_user():
                     fd = stack.enter_context(self._shared.opened(source.path))
             except FileNotFoundError as error:
                 raise CopyChanged(source.path) from error
@@ -448,12 +453,14 @@ class EntryMaker:
                 raise CopyChanged(source.path)
             yield fd
 
-    def _copy_content(self, fd: int, source_fd: int, size_bytes: int, allowance: Allowance) -> None:
+    def _copy_content(
+        self, fd: int, source_fd: int, size_bytes: int, reserved: ReservedRoom
+    ) -> None:
         if clone(fd, source_fd):
             return
 
         left_bytes = size_bytes
         while count := os.sendfile(fd, source_fd, None, min(left_bytes, _COPY_STEP_BYTES)):
             left_bytes -= count
-            allowance.spend(count)
-            self._order.on_progress()
+            reserved.spend(count)
+            self._options.on_progress()

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 
 from swarmcache.directories.records.record import CachedDirectory, Record
 from swarmcache.directories.store.checks import Examined, replica_names
-from swarmcache.directories.store.extraction import mark_of
+from swarmcache.directories.store.extraction import status_checksum
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles, is_directory
 from swarmcache.engine.wire.snapshot import Entry, Kind
@@ -49,7 +49,7 @@ def relinking_segment(
     small_files = record.plain_among(entries)
     with cached.checking, disk.replicas.lock:
         statuses = files.statuses(record.root, small_files)
-        written_ns = record.written_ns.get(index, disk.owners.started_ns)
+        written_ns = record.written_ns.get(index, disk.history.started_ns)
         was_checked = all(status and status.st_ctime_ns <= written_ns for status in statuses)
         examined = list(zip(small_files, statuses, strict=True))
         yield _without_replicas(disk, record, examined)
@@ -79,7 +79,9 @@ def relinking_extraction(cached: CachedDirectory, files: UserFiles) -> Iterator[
     """
     record = cached.record
     with cached.checking:
-        before = {name: _unpacked_in(record, name, files) for name in sorted(record.marks)}
+        before = {
+            name: _unpacked_in(record, name, files) for name in sorted(record.status_checksums)
+        }
         try:
             yield [
                 (record.path_of(entry.name), status)
@@ -87,7 +89,9 @@ def relinking_extraction(cached: CachedDirectory, files: UserFiles) -> Iterator[
                 for entry, status in found
             ]
         finally:
-            record.marks = {name: _marks_now(record, name, before[name], files) for name in before}
+            record.status_checksums = {
+                name: _checksums_now(record, name, before[name], files) for name in before
+            }
             cached.saved = False
 
 
@@ -102,31 +106,31 @@ def _unpacked_in(
     if not directory:  # the top lists itself too
         entries, statuses = [Entry(b"", Kind.DIRECTORY), *entries], [files.status(path), *statuses]
 
-    recorded = set(array("I", record.marks[directory]))
+    recorded = set(array("I", record.status_checksums[directory]))
     unpacked, seen = [], set()
     for entry, status in zip(entries, statuses, strict=True):
-        if status and (mark := mark_of(entry.name[len(prefix) :], status)) in recorded:
+        if status and (checksum := status_checksum(entry.name[len(prefix) :], status)) in recorded:
             unpacked.append((entry, status))
-            seen.add(mark)
+            seen.add(checksum)
     if seen != recorded:
         raise CopyChanged(path)
     return unpacked
 
 
-def _marks_now(
+def _checksums_now(
     record: Record, directory: bytes, before: list[tuple[Entry, os.stat_result]], files: UserFiles
 ) -> bytes:
-    """The marks of a directory's entries, with the new ctime of each that is otherwise the same."""
+    """A directory's status checksums, with the new ctime of each otherwise equal entry."""
     linked = [entry for entry, status in before if not is_directory(status)]
     after = iter(files.statuses(record.root, linked))
     start = len(directory) + 1 if directory else 0
 
-    marks = array("I")
+    checksums = array("I")
     for entry, old in before:
         new = old if is_directory(old) else next(after)
         status = new if new and _without_ctime(new) == _without_ctime(old) else old
-        marks.append(mark_of(entry.name[start:], status))
-    return marks.tobytes()
+        checksums.append(status_checksum(entry.name[start:], status))
+    return checksums.tobytes()
 
 
 def _without_ctime(status: os.stat_result) -> tuple[int, ...]:

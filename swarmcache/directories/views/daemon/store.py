@@ -18,8 +18,8 @@ from swarmcache.directories.records.written import Role, keep_written
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.open_paths import paths_in_use
 from swarmcache.directories.store.user_files import UserFiles, is_directory
-from swarmcache.directories.views.daemon.filling import Findings, ViewFiller
-from swarmcache.directories.views.daemon.merging import Order
+from swarmcache.directories.views.daemon.filling import FillResult, ViewFiller
+from swarmcache.directories.views.daemon.merging import FillOptions
 from swarmcache.directories.views.daemon.view import View, tops_of_killed, tops_of_views
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.rows import Replica
@@ -70,8 +70,8 @@ class Views:
         trees = view.trees
         if not self._keep_written(view, files, on_progress):
             view.empty(files, on_progress)
-        heirs = [other for other in list(self._views.values()) if other.trees & trees]
-        with _inheriting(heirs, view.charge.linked):
+        payers = [other for other in list(self._views.values()) if other.trees & trees]
+        with _transferring(payers, view.charge.linked):
             view.charge.clear()
 
     def _keep_written(self, view: View, files: UserFiles, on_progress: Callable[[], None]) -> bool:
@@ -130,11 +130,13 @@ class Views:
         """Remove the files of killed jobs of which their users were told before this time."""
         for view in self.killed(None):
             with self._disk.visiting(view.user, "examine a killed job's files") as files:
-                mark = files.status(view.top + b"/" + TOLD_MARK)
-            if mark is not None and mark.st_mtime < until_s:
+                told = files.status(view.top + b"/" + TOLD_MARK)
+            if told is not None and told.st_mtime < until_s:
                 self.remove_killed(view)
 
-    def fill(self, user: User, top: bytes, paths: Sequence[bytes], order: Order) -> Findings:
+    def fill(
+        self, user: User, top: bytes, paths: Sequence[bytes], options: FillOptions
+    ) -> FillResult:
         """Put the user's copies of these sources into a view, or bring them up to date there.
 
         Raises NoSpace, and CopyChanged if the caller must request them again.
@@ -145,7 +147,7 @@ class Views:
             self._disk.visiting(user, "fill the view of a job") as files,
             self._disk.files(user) as shared,
         ):
-            return ViewFiller(self._directory, view, files, shared, order).fill(paths)
+            return ViewFiller(self._directory, view, files, shared, options).fill(paths)
 
     def usage(self) -> list[Usage]:
         """For the space account: what each user's views are charged."""
@@ -158,9 +160,9 @@ class Views:
     def have_directory(self, user: User, root: bytes) -> bool:
         return bool(self._with_directory(user, root))
 
-    def inheriting(self, user: User, root: bytes, size: Size) -> AbstractContextManager[None]:
+    def transferring(self, user: User, root: bytes, size: Size) -> AbstractContextManager[None]:
         """Charge the views that have a directory for the files that the block takes from it."""
-        return _inheriting(self._with_directory(user, root), size)
+        return _transferring(self._with_directory(user, root), size)
 
     def _with_directory(self, user: User, root: bytes) -> list[View]:
         with self._disk.visiting(user, "examine the views of jobs") as files:
@@ -171,15 +173,15 @@ class Views:
         """Whether a view was given a replica."""
         return bool(self._with_replica(replica))
 
-    def inherit(self, replica: Replica) -> None:
+    def charge_for(self, replica: Replica) -> None:
         """Charge the views that were given a replica for its file, which has lost its row."""
-        with _inheriting(self._with_replica(replica), Size(replica.stored_bytes, 1)):
+        with _transferring(self._with_replica(replica), Size(replica.stored_bytes, 1)):
             pass
 
-    def inherit_copy(self, directory_id: DirectoryId, size: Size) -> None:
+    def charge_for_copy(self, directory_id: DirectoryId, size: Size) -> None:
         """Charge the views that have links into a copy for its files, since that is gone."""
-        heirs = [view for view in list(self._views.values()) if directory_id in view.trees]
-        with _inheriting(heirs, size):
+        payers = [view for view in list(self._views.values()) if directory_id in view.trees]
+        with _transferring(payers, size):
             pass
 
     def _with_replica(self, replica: Replica) -> list[View]:
@@ -260,10 +262,10 @@ def _is_killed(view: View) -> bool:
 
 
 @contextmanager
-def _inheriting(heirs: Sequence[View], size: Size) -> Iterator[None]:
+def _transferring(payers: Sequence[View], size: Size) -> Iterator[None]:
     """Divide a charge among views, until a measurement after the block shows who has what."""
     with ExitStack() as stack:
-        for view in heirs if size != NOTHING else ():
-            share = Size(-(-size.size_bytes // len(heirs)), -(-size.inodes // len(heirs)))
-            stack.enter_context(view.charge.inheriting(share))
+        for view in payers if size != NOTHING else ():
+            share = Size(-(-size.size_bytes // len(payers)), -(-size.inodes // len(payers)))
+            stack.enter_context(view.charge.transferring(share))
         yield

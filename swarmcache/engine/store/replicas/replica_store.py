@@ -76,9 +76,9 @@ class ViewLinks(Protocol):
 
     def have(self, replica: Replica) -> bool: ...
 
-    def inherit(self, replica: Replica) -> None: ...
+    def charge_for(self, replica: Replica) -> None: ...
 
-    def inherit_copy(self, directory_id: DirectoryId, size: Size) -> None: ...
+    def charge_for_copy(self, directory_id: DirectoryId, size: Size) -> None: ...
 
 
 class ReplicaStore:
@@ -219,7 +219,7 @@ class ReplicaStore:
         if status is not None and status.st_nlink > 1:
             # A rebuilt index may not know all links.
             self.tree.unlink_all(replica.path, Stamp.of(status).inode)
-            for user, path in self.copies.twins_of(replica.version_id):
+            for user, path in self.copies.extra_links_of(replica.version_id):
                 self.tree.unlink(user, path, replica.stamp.inode)
 
     def _remove_files(self, replica: Replica) -> None:
@@ -234,7 +234,7 @@ class ReplicaStore:
     def leave_to_views(self, replica: Replica) -> None:
         """Charge the jobs' trees that have a file whose object is about to go. Needs the lock."""
         if self.views is not None and self._is_in_view(replica):
-            self.views.inherit(replica)
+            self.views.charge_for(replica)
 
     def _is_in_view(self, replica: Replica) -> bool:
         """Whether a job's tree was given a replica, and that has a name besides its object."""

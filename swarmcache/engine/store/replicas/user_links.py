@@ -64,7 +64,7 @@ class UserLinks:
         return allowed
 
     def _has(self, cached: CachedDirectory, version: FileVersion) -> bool:
-        """Whether a copy lists a version, or has got it as a guest since its last scan."""
+        """Whether a copy lists a version, or has got it as a single file since its last scan."""
         if not (cached.ready and version.version_id in cached.record.guests):
             return is_version(cached.entry_at(version.path), version)
         replica = self._index.find(version.version_id)

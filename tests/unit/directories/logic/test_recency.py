@@ -5,25 +5,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.directories.logic import recency
-from swarmcache.directories.logic.recency import Owner, Recency, Sighting, owner_among
+from swarmcache.directories.logic.recency import ScanHistory, ScanResult, Winner, winner_among
 from swarmcache.engine.wire.snapshot import Entry, Kind
 
 PATH = b"/d/sub/f"
 
 
-def sighting(root, entries, began_s, ended_s, whole=True, digest=b"digest"):
+def scan(root, entries, began_s, ended_s, whole=True, digest=b"digest"):
     by_name = {entry.name: entry for entry in entries}
-    return Sighting(root, whole, digest, by_name.get, began_s, ended_s)
+    return ScanResult(root, whole, digest, by_name.get, began_s, ended_s)
 
 
 def file(name, version, **fields):
     return Entry(name, Kind.FILE, ctime_ns=version, **fields)
 
 
-def owner(ours, theirs, path=PATH):
-    known = Recency()
-    known.add_sighting(b"theirs", theirs)
-    return owner_among(ours, known.rivals(b"ours", ours), path)
+def winner(ours, theirs, path=PATH):
+    known = ScanHistory()
+    known.add_scan(b"theirs", theirs)
+    return winner_among(ours, known.rivals(b"ours", ours), path)
 
 
 scans = st.tuples(
@@ -33,41 +33,41 @@ scans = st.tuples(
 )
 
 
-@pytest.mark.slow
+@pytest.note_current.slow
 @settings(derandomize=True, max_examples=300)
 @given(st.lists(scans, max_size=8))
 def test_a_name_never_returns_to_an_older_state(requests):
     """The source changes at every moment. A scan sees the name at any time while it runs."""
-    known, version, latest = Recency(), -1, {}
+    known, version, latest = ScanHistory(), -1, {}
     for root, (began_s, seen_s, ended_s), evicted in requests:
         if began_s < latest.get(root, 0):
             continue  # the scans of one directory are ordered by its record
-        ours = sighting(
+        ours = scan(
             root, [file(PATH[len(root) + 1 :], seen_s)], began_s, ended_s, True, b"%d" % seen_s
         )
-        owned = owner_among(ours, known.rivals(root, ours), PATH) is Owner.THIS
-        if owned and not known.is_marked(PATH, began_s, ours.digest):
+        owned = winner_among(ours, known.rivals(root, ours), PATH) is Winner.THIS
+        if owned and not known.was_current_after(PATH, began_s, ours.digest):
             assert seen_s >= version
             version, latest[root] = seen_s, ended_s
-            known.add_sighting(root, ours)
+            known.add_scan(root, ours)
             if evicted:
                 known.withdraw(root)
 
 
 def test_only_a_scan_that_is_not_certainly_older_and_disagrees_is_a_rival():
-    ours = sighting(b"/d", [file(b"sub/f", 1)], 10, 20)
-    times = {(1, 9): Owner.THIS, (1, 11): Owner.UNKNOWN, (11, 12): Owner.LATER}
+    ours = scan(b"/d", [file(b"sub/f", 1)], 10, 20)
+    times = {(1, 9): Winner.THIS, (1, 11): Winner.UNKNOWN, (11, 12): Winner.LATER}
     for (began_s, ended_s), expected in times.items():
-        assert owner(ours, sighting(b"/d/sub", [file(b"f", 2)], began_s, ended_s)) is expected
-        assert owner(ours, sighting(b"/d/sub", [], began_s, ended_s)) is expected
-        assert owner(ours, sighting(b"/d/sub", [file(b"f", 1)], began_s, ended_s)) is Owner.THIS
+        assert winner(ours, scan(b"/d/sub", [file(b"f", 2)], began_s, ended_s)) is expected
+        assert winner(ours, scan(b"/d/sub", [], began_s, ended_s)) is expected
+        assert winner(ours, scan(b"/d/sub", [file(b"f", 1)], began_s, ended_s)) is Winner.THIS
 
 
 def test_a_list_says_nothing_of_other_names():
-    ours = sighting(b"/d", [file(b"sub/f", 1)], 1, 2)
+    ours = scan(b"/d", [file(b"sub/f", 1)], 1, 2)
 
-    assert owner(ours, sighting(b"/d", [file(b"g", 1)], 3, 4, whole=False)) is Owner.THIS
-    assert owner(ours, sighting(b"/d", [file(b"sub/f", 2)], 3, 4, whole=False)) is Owner.LATER
+    assert winner(ours, scan(b"/d", [file(b"g", 1)], 3, 4, whole=False)) is Winner.THIS
+    assert winner(ours, scan(b"/d", [file(b"sub/f", 2)], 3, 4, whole=False)) is Winner.LATER
 
 
 def test_snapshots_with_different_roots_agree_on_links():
@@ -77,28 +77,30 @@ def test_snapshots_with_different_roots_agree_on_links():
         (Entry(b"sub/f", Kind.SYMLINK, target=b"../x"), Entry(b"f", Kind.SYMLINK, target=b"/d/x")),
     ]
     for outer, inner in pairs:
-        later = sighting(b"/d/sub", [inner], 3, 4)
-        assert owner(sighting(b"/d", [file(b"a", 1), outer], 1, 2), later) is Owner.THIS
-        expected = Owner.LATER if inner.kind is Kind.FILE else Owner.THIS
-        assert owner(sighting(b"/d", [file(b"a", 0), outer], 1, 2), later) is expected
+        later = scan(b"/d/sub", [inner], 3, 4)
+        assert winner(scan(b"/d", [file(b"a", 1), outer], 1, 2), later) is Winner.THIS
+        expected = Winner.LATER if inner.kind is Kind.FILE else Winner.THIS
+        assert winner(scan(b"/d", [file(b"a", 0), outer], 1, 2), later) is expected
 
 
 def test_a_forgotten_mark_still_protects_its_path(monkeypatch):
-    monkeypatch.setattr(recency, "MARKS_MAX", 1)
-    known = Recency()
-    known.mark(PATH, 5)
-    known.mark(b"/other", 6)
+    monkeypatch.setattr(recency, "CURRENT_PATHS_MAX", 1)
+    known = ScanHistory()
+    known.note_current(PATH, 5)
+    known.note_current(b"/other", 6)
 
-    assert known.is_marked(PATH, 4, b"digest") and not known.is_marked(PATH, 5, b"digest")
+    assert known.was_current_after(PATH, 4, b"digest") and not known.was_current_after(
+        PATH, 5, b"digest"
+    )
 
 
 def test_a_linked_directory_is_copied_unless_its_parent_has_changed_since_the_scan():
     linked = Entry(b"link", Kind.DIRECTORY, source=b"/d/target")
-    known, ours = Recency(), sighting(b"/d/sub", [linked], 2, 4, digest=b"ours")
-    known.add_sighting(b"parent", sighting(b"/d", [], 0, 1))
+    known, ours = ScanHistory(), scan(b"/d/sub", [linked], 2, 4, digest=b"ours")
+    known.add_scan(b"parent", scan(b"/d", [], 0, 1))
 
-    known.add_sighting(b"parent", sighting(b"/d", [], 3, 5))
+    known.add_scan(b"parent", scan(b"/d", [], 3, 5))
     assert known.may_copy_target(ours, linked)
 
-    known.add_sighting(b"parent", sighting(b"/d", [], 5, 6, digest=b"changed"))
+    known.add_scan(b"parent", scan(b"/d", [], 5, 6, digest=b"changed"))
     assert not known.may_copy_target(ours, linked)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from swarmcache.directories.logic import events as ev
 from swarmcache.directories.logic.pack_queue import DAEMON_MAX_BYTES, REQUEST_MAX_BYTES, PackBudget
 from swarmcache.directories.logic.request import DirectoryRequest, Goal, ScanHangs, TimedOut
-from swarmcache.directories.logic.revision import Ration
+from swarmcache.directories.logic.revision import DirectoryQuota
 from swarmcache.directories.logic.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s
 from swarmcache.engine.logic.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.engine.wire.directories import EntryUnreadable, Quota
@@ -110,7 +110,7 @@ def test_without_room_the_directories_behind_links_are_given_up_first():
 
 def test_without_room_ever_smaller_portions_are_tried():
     shards = [Entry(b"shard%02d" % number, Kind.FILE, 1 << 30) for number in range(40)]
-    request = Request(ration=Ration(Quota(None, 20 << 30, 100), b"/nfs/data", 4096))
+    request = Request(allowed=DirectoryQuota(Quota(None, 20 << 30, 100), b"/nfs/data", 4096))
     request.scan(scanned(*shards))
 
     for size_gib in (40, 19, 9, 4, 2):

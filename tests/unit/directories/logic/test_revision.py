@@ -5,7 +5,7 @@ import random
 import pytest
 
 from swarmcache.directories.logic import revision
-from swarmcache.directories.logic.revision import OverQuota, Ration, Revision
+from swarmcache.directories.logic.revision import DirectoryQuota, OverQuota, Revision
 from swarmcache.engine.wire.directories import Quota
 from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.run.logic.room import InputRoom, files_that_fit
@@ -25,9 +25,11 @@ def snapshot_of(sizes, mtimes_ns=None):
 
 
 def cut(snapshot, portion_bytes, subtrees_max=20_000, cached=frozenset(), block_bytes=4 * KIB):
-    ration = Ration(Quota(0, portion_bytes, subtrees_max), b"/nfs/data", block_bytes, cached)
+    allowed = DirectoryQuota(
+        Quota(0, portion_bytes, subtrees_max), b"/nfs/data", block_bytes, cached
+    )
     try:
-        revised = Revision({}, False, None, 0, False, ration).apply(snapshot.data, snapshot.digest)
+        revised = Revision({}, False, None, 0, False, allowed).apply(snapshot.data, snapshot.digest)
     except OverQuota:
         return Snapshot(encode_snapshot([]))
     return revised.snapshot

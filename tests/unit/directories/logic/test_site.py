@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from swarmcache.directories.logic import site
-from swarmcache.directories.logic.site import Ledger, Loan, Lot, total_of
+from swarmcache.directories.logic.site import SiteAccounts, SiteLinks, SiteSegment, total_of
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind
 
 ROOT = b"/data"
@@ -68,31 +68,43 @@ def test_a_client_cannot_publish_a_snapshot_under_the_id_of_a_permit():
 
 LENDER = b"site"
 FILES_PER_LOT = 6
-LOTS = [Lot(LENDER, bytes([number]), 100 * FILES_PER_LOT, FILES_PER_LOT) for number in range(2)]
+LOTS = [
+    SiteSegment(LENDER, bytes([number]), 100 * FILES_PER_LOT, FILES_PER_LOT) for number in range(2)
+]
 links_of_a_copy = st.dictionaries(
     st.sampled_from(LOTS), st.sets(st.integers(0, FILES_PER_LOT - 1), min_size=1)
 )
 
 
 @given(st.lists(links_of_a_copy, max_size=4), st.booleans(), st.randoms())
-def test_the_charges_cover_the_linked_files_and_no_lot_twice(borrowers, has_lender, rng):
-    links = {bytes([number]): of_copy for number, of_copy in enumerate(borrowers)}
+def test_the_charges_cover_the_linked_files_and_no_lot_twice(linking_ids, has_lender, rng):
+    links = {bytes([number]): of_copy for number, of_copy in enumerate(linking_ids)}
     if has_lender:
-        links[LENDER] = {lot: set(range(FILES_PER_LOT)) for lot in LOTS}
-    loans = {
-        key: [Loan(lot, 100 * len(files), len(files)) for lot, files in of_copy.items()]
+        links[LENDER] = {site_segment: set(range(FILES_PER_LOT)) for site_segment in LOTS}
+    site_links = {
+        key: [
+            SiteLinks(site_segment, 100 * len(files), len(files))
+            for site_segment, files in of_copy.items()
+        ]
         for key, of_copy in links.items()
     }
-    ledger = Ledger()
-    for key, of_copy in loans.items():
+    ledger = SiteAccounts()
+    for key, of_copy in site_links.items():
         ledger.enter(key, of_copy)
-    on_disk = {(lot, file) for held in links.values() for lot in held for file in held[lot]}
+    on_disk = {
+        (site_segment, file)
+        for held in links.values()
+        for site_segment in held
+        for file in held[site_segment]
+    }
     ranks = {key: rng.random() for key in links}
 
     for discounts in (ledger.standing_discounts(), ledger.discounts(ranks.__getitem__)):
-        charged = sum((total_of(loans[key]) - discounts[key]).size_bytes for key in discounts)
+        charged = sum((total_of(site_links[key]) - discounts[key]).size_bytes for key in discounts)
 
-        assert 100 * len(on_disk) <= charged <= sum(lot.size_bytes for lot in LOTS)
+        assert (
+            100 * len(on_disk) <= charged <= sum(site_segment.size_bytes for site_segment in LOTS)
+        )
 
     if has_lender:
         assert ledger.standing_discounts()[LENDER].size_bytes == 0

@@ -6,18 +6,18 @@ from hypothesis import strategies as st
 from swarmcache.directories.logic.views import (
     DIRECTORY,
     GIVEN_DIRECTORY,
+    EntryVersion,
     Given,
     Step,
-    Version,
     step_for,
 )
 
 small = st.integers(1, 2)
-states = st.none() | st.just(DIRECTORY) | st.builds(Version, small, small, small)
+states = st.none() | st.just(DIRECTORY) | st.builds(EntryVersion, small, small, small)
 gifts = st.none() | st.just(GIVEN_DIRECTORY) | st.builds(Given, small, small, small, small)
 
 GIVEN = Given(inode=1, size_bytes=5, mtime_ns=100, source=1)
-EDITED, NEWER = Version(1, 9, 200), Version(2, 7, 300)
+EDITED, NEWER = EntryVersion(1, 9, 200), EntryVersion(2, 7, 300)
 
 
 @for_all(gifts, states, states)

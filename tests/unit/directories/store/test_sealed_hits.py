@@ -76,8 +76,10 @@ ROOTS_FILE = status(stat.S_IFREG, 0)
         (ROOTS_FILE, FIRST, True, False),
     ],
 )
-def test_only_roots_files_in_another_users_copy_are_sealed(last, user, is_editable, are_sealed):
-    assert checks.are_sealed([ROOTS_FILE, last], user, is_editable=is_editable) == are_sealed
+def test_only_roots_files_in_another_users_copy_are_sealed(last, user, is_editable, expected):
+    assert (
+        checks.only_root_can_change([ROOTS_FILE, last], user, is_editable=is_editable) == expected
+    )
 
 
 def test_only_the_check_of_the_same_record_spares_a_hit_its_files(open_cache, user):
@@ -87,7 +89,7 @@ def test_only_the_check_of_the_same_record_spares_a_hit_its_files(open_cache, us
     assert examined_by_hit(cache, tree) == 0
 
     [cached] = cache.trees.disks()[0].all()
-    cached.last_exact_check = replace(cached.last_exact_check, record=copy.copy(cached.record))
+    cached.last_full_check = replace(cached.last_full_check, record=copy.copy(cached.record))
 
     assert examined_by_hit(cache, tree) == 1
 
@@ -99,7 +101,7 @@ def test_a_hit_of_a_list_takes_no_other_file_for_surplus(open_cache):
     [cached] = cache.trees.disks()[0].all()
 
     assert tree.is_hit(cache, exact=True)
-    assert cached.last_exact_check.unlisted == []
+    assert cached.last_full_check.unlisted == []
 
 
 def test_every_hit_examines_the_files_that_are_not_sealed(open_cache):

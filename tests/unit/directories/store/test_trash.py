@@ -142,7 +142,7 @@ def test_a_full_disk_does_not_stop_the_eviction(open_cache, tmp_path, monkeypatc
         raise NoSpace("the disk is full")
 
     def mkdir(name, *arguments, **options):
-        if os.fsencode(name).startswith(trash.BIN_PREFIX[1:]):
+        if os.fsencode(name).startswith(trash.TRASH_PREFIX[1:]):
             raise OSError(errno.ENOSPC, "the disk is full")
         make_directory(name, *arguments, **options)
 

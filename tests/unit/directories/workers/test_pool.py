@@ -186,7 +186,7 @@ def test_the_batch_of_a_killed_worker_is_done_again(workers, tmp_path, directory
             os.kill(pid, signal.SIGSTOP)
         for _ in range(CORES):
             calls.append(threads.submit(results, workers, examine, directory, [b"file"] * 4, False))
-        wait_until(lambda: workers._lanes._opened == CORES, PATIENCE_S, "the batches")
+        wait_until(lambda: workers._connections._opened == CORES, PATIENCE_S, "the batches")
         for index, pid in enumerate(workers.pids):
             os.kill(pid, signal.SIGKILL if index == victim else signal.SIGCONT)
 
@@ -209,7 +209,7 @@ def test_an_interrupted_batch_passes_its_gate_again(workers, directory):
         call = threads.submit(
             results, workers, examine, directory, [b"."] * 300_000, True, gate=gate
         )
-        wait_until(lambda: workers._lanes._opened, PATIENCE_S, "the batch")
+        wait_until(lambda: workers._connections._opened, PATIENCE_S, "the batch")
         allowed.clear()
         workers.interrupt()
         for pid in workers.pids:

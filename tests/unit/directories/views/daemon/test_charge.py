@@ -171,11 +171,11 @@ def test_a_tree_is_charged_for_a_directory_as_soon_as_that_is_removed(open_cache
 
 def dataset_with_second_names(version, prefix="twin"):
     files = {f"all/{n}": bytes(MIB // 2 - version) for n in range(8)}
-    twins = [
+    extra_links = [
         Entry(f"{prefix}{n}".encode(), Kind.HARD_LINK, target=name.encode())
         for n, name in enumerate(files)
     ]
-    return Tree("/d", files, extra=twins)
+    return Tree("/d", files, extra=extra_links)
 
 
 def test_an_update_of_files_with_second_names_takes_their_room_once(open_cache):

@@ -308,8 +308,8 @@ def limit_links(monkeypatch, names_max, code=errno.EMLINK):
 @pytest.mark.parametrize("links_left", [0, 1, 2])
 def test_a_file_at_the_limit_of_links_is_copied_once(open_cache, monkeypatch, data, links_left):
     cache = open_cache()
-    twins = [Entry(name, Kind.HARD_LINK, target=b"a") for name in (b"b", b"c")]
-    tree = Tree("/d", {"a": data, "other": b"1"}, extra=twins)
+    extra_links = [Entry(name, Kind.HARD_LINK, target=b"a") for name in (b"b", b"c")]
+    tree = Tree("/d", {"a": data, "other": b"1"}, extra=extra_links)
     shared, job = tree.get(cache), Job(cache)
     names = (shared / "a").stat().st_nlink
     limit_links(monkeypatch, names + links_left)
