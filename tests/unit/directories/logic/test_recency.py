@@ -33,7 +33,7 @@ scans = st.tuples(
 )
 
 
-@pytest.note_current.slow
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=300)
 @given(st.lists(scans, max_size=8))
 def test_a_name_never_returns_to_an_older_state(requests):

@@ -244,7 +244,7 @@ def test_a_walk_that_fails_does_not_stop_an_eviction(open_cache, monkeypatch):
     def fail(*_):
         raise OSError(errno.EMFILE, "too many open files")
 
-    monkeypatch.setattr(additions, "Census", fail)
+    monkeypatch.setattr(additions, "NameCount", fail)
     store(cache, b"/other", bytes(6 * UNIT))
 
     assert not copy.exists()

@@ -33,7 +33,7 @@ def user(request, monkeypatch):
     """A user whose copies have sealed files. Without root, they can only be declared so."""
     if request.param == "of root":
         return FIRST
-    monkeypatch.setattr(checks, "are_sealed", lambda *_, **__: True)
+    monkeypatch.setattr(checks, "only_root_can_change", lambda *_, **__: True)
     return ME
 
 
@@ -65,7 +65,7 @@ ROOTS_FILE = status(stat.S_IFREG, 0)
 
 
 @pytest.mark.parametrize(
-    ("last", "user", "is_editable", "are_sealed"),
+    ("last", "user", "is_editable", "expected"),
     [
         (ROOTS_FILE, FIRST, False, True),
         (status(stat.S_IFDIR, FIRST.uid), FIRST, False, True),

@@ -112,7 +112,7 @@ def test_a_scan_from_before_a_removal_does_not_answer_for_the_directory(open_cac
     (disk,) = cache.trees.disks()
     path = store(cache, b"/d/file", b"old")
 
-    with mock.patch.object(disk.history, "mark") as mark:
+    with mock.patch.object(disk.history, "note_current") as mark:
         remove_outdated(cache, path)
 
     mark.assert_called_once_with(ME, b"/d/file")

@@ -36,8 +36,8 @@ def _small_copies_count_as_large(monkeypatch):
     monkeypatch.setattr(trash, "STEP_ENTRIES", 1)
 
 
-def in_bins(tmp_path):
-    paths = tmp_path.glob(f"cache/me{trash.BIN_PREFIX.decode()}*/**/*")
+def in_trash(tmp_path):
+    paths = tmp_path.glob(f"cache/me{trash.TRASH_PREFIX.decode()}*/**/*")
     return sum(path.is_file() for path in paths)
 
 
@@ -52,11 +52,11 @@ def test_a_request_removes_only_what_it_needs_and_the_next_one_goes_on(open_cach
     copy = Tree("/d", FILES | {"large": bytes(2 * MIB)}).get(cache)
 
     first = store(cache, b"/first", bytes(3 * MIB))
-    assert not copy.exists() and 58 <= in_bins(tmp_path) < 64
+    assert not copy.exists() and 58 <= in_trash(tmp_path) < 64
     assert_within_limits(cache, tmp_path)
 
     store(cache, b"/second", bytes(2 * MIB))
-    assert first.exists() and 26 <= in_bins(tmp_path) < 32
+    assert first.exists() and 26 <= in_trash(tmp_path) < 32
     assert_within_limits(cache, tmp_path)
 
 
@@ -67,7 +67,7 @@ def test_the_rest_is_removed_later(open_cache, tmp_path, by):
     store(cache, b"/other", bytes(MIB))
     if by == "the next daemon":
         cache = open_cache(room_mib=5, killed=True)
-    assert in_bins(tmp_path) and cache.status().used_bytes > 4 * MIB
+    assert in_trash(tmp_path) and cache.status().used_bytes > 4 * MIB
 
     if by == "forget":
         list(cache.forget(lambda path: path.startswith(b"/d"), 0.0))
@@ -105,7 +105,7 @@ def test_what_has_to_stay_is_not_moved(open_cache, tmp_path, staying):
     store(cache, b"/other", bytes(MIB))
 
     assert [os.path.basename(name) for name in content(copy)] == ["kept"]
-    assert 40 <= in_bins(tmp_path) <= 48  # of the three other directories
+    assert 40 <= in_trash(tmp_path) <= 48  # of the three other directories
 
 
 def test_older_files_of_the_user_stay(open_cache, tmp_path, monkeypatch):
@@ -130,7 +130,7 @@ def test_an_extraction_goes_to_the_trash(open_cache, tmp_path):
 
     store(cache, b"/other", bytes(MIB))
 
-    assert not path.exists() and in_bins(tmp_path) > 50
+    assert not path.exists() and in_trash(tmp_path) > 50
 
 
 @pytest.mark.parametrize("refused", ["record", "directory"])
@@ -151,7 +151,7 @@ def test_a_full_disk_does_not_stop_the_eviction(open_cache, tmp_path, monkeypatc
     )
     store(cache, b"/other", bytes(MIB))
 
-    assert not copy.exists() and in_bins(tmp_path) == 0
+    assert not copy.exists() and in_trash(tmp_path) == 0
 
 
 def test_a_user_at_the_limit_waits_for_the_room_under_that_limit(tmp_path):
@@ -161,7 +161,7 @@ def test_a_user_at_the_limit_waits_for_the_room_under_that_limit(tmp_path):
         Tree("/d", FILES).get(cache)
         Tree("/e", dict(list(FILES.items())[:32])).get(cache)
 
-        assert 40 <= in_bins(tmp_path) < 48
+        assert 40 <= in_trash(tmp_path) < 48
         assert cache.disks.all[0].account.charges()[ME.name] <= 5 * MIB
     finally:
         cache.close()
@@ -172,7 +172,7 @@ def test_each_evicted_file_and_replica_counts_as_progress(open_cache, tmp_path):
     (disk,) = cache.disks.all
     Tree("/d", FILES).get(cache)
     store(cache, b"/first", bytes(5 * MIB))
-    assert disk.root.removed_files >= len(FILES) - in_bins(tmp_path) > 8
+    assert disk.root.removed_files >= len(FILES) - in_trash(tmp_path) > 8
 
     disk.registry.trash.empty()
     before = disk.root.removed_files
