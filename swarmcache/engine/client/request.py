@@ -27,7 +27,7 @@ from swarmcache.values.locations import DATA_VARIABLE
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from swarmcache.directories.views.client.follower import Follower
     from swarmcache.engine.client.answers import OnProgress
