@@ -206,7 +206,7 @@ class _Request:
                 self._commit()
             case ev.Release():
                 self._release()
-            case ev.Conclude():
+            case ev.Finished():
                 self._answer(effect.error)
 
     def _disturb(self) -> None:

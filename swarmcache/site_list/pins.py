@@ -117,7 +117,7 @@ def _end_youth(disk: CacheDir, cached: CachedDirectory) -> None:
     Each check counts as a use, which would otherwise keep eviction from taking the copy.
     """
     registry = disk.registry
-    borrowers = map(registry.get, registry.charges.borrowers_of([cached.record.directory_id]))
+    borrowers = map(registry.get, registry.charges.linking_to([cached.record.directory_id]))
     uses_s = [borrower.record.used_s for borrower in borrowers if borrower is not None]
     with registry.lock:
         cached.record.used_s = min(

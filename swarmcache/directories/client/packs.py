@@ -110,7 +110,7 @@ def _read_files(
     entries = [pack.unread[offset] for offset in offsets]
     start, end = offsets[0], offsets[-1] + entries[-1].size_bytes
     files = [
-        (entry.source or entry.name, offset - start, entry.marks)
+        (entry.source or entry.name, offset - start, entry.fingerprint)
         for offset, entry in zip(offsets, entries, strict=True)
     ]
     nfs4 = _Nfs4Devices()
@@ -201,7 +201,7 @@ def _check_each(
 
 
 def _compare(entry: Entry, status: os.stat_result) -> None:
-    if not matches(entry.marks, status):
+    if not matches(entry.fingerprint, status):
         raise _changed(entry)
 
 

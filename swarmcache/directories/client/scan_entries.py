@@ -188,7 +188,7 @@ class _KnownModes:
         with self._lock:
             if self._modes is None:
                 self._modes = {
-                    hash(entry.marks): entry.mode
+                    hash(entry.fingerprint): entry.mode
                     for segment in (split_segments(self._snapshot) if self._snapshot else ())
                     for entry in decode_segment(segment)
                     # A scan that recorded no group has not applied the ACL either.

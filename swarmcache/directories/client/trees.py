@@ -92,6 +92,6 @@ class FileTree:
     def cause_of_failure(self, entry: Entry, name: bytes) -> type[SourceChanged | SourceFailed]:
         try:
             with closing_fd(os.open(name, FILE)) as fd:
-                return SourceFailed if matches(entry.marks, os.fstat(fd)) else SourceChanged
+                return SourceFailed if matches(entry.fingerprint, os.fstat(fd)) else SourceChanged
         except OSError as error:
             return EntryUnreadable if error.errno in UNREADABLE else SourceChanged

@@ -104,7 +104,7 @@ def _semaphores(count: int) -> dict[Hashable, asyncio.Semaphore]:
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class RequestedDirectory:
     """The directory of a request. ``listing``: the copy's snapshot is wanted too.
 
     ``credentials``: those of its client. A prefetch from another node has none.
@@ -132,7 +132,7 @@ class RequestDriver:
     def __init__(
         self,
         shared: Directories,
-        subject: Subject,
+        subject: RequestedDirectory,
         goal: Goal,
         channel: ClientChannel | None = None,
     ) -> None:
@@ -200,7 +200,7 @@ class RequestDriver:
                 for task in self._operations:
                     task.cancel()
                 self._releasing = asyncio.create_task(self._release())
-            case ev.Conclude():
+            case ev.Finished():
                 self._answer.set_result(effect.error)
             case _:
                 self._operations.add(task := asyncio.create_task(self._operate(effect)))

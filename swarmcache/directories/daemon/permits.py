@@ -209,7 +209,7 @@ class AccessCheck:
             if error.errno in _TRANSIENT:
                 raise SourceFailed(f"cannot open {os.fsdecode(path)!r}: {error}") from error
             return False
-        return status is not None and matches(entry.marks, status)
+        return status is not None and matches(entry.fingerprint, status)
 
 
 def _batches_of(segments: Mapping[int, Segment]) -> Iterator[Batch]:

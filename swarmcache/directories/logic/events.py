@@ -281,7 +281,7 @@ class Release(Struct):
     """
 
 
-class Conclude(Struct):
+class Finished(Struct):
     """The last effect. Without an ``error`` the request has succeeded."""
 
     error: Exception | None
@@ -303,4 +303,4 @@ Operation = (
     | GetLargeFiles
     | Commit
 )
-RequestEffect = Operation | EndScanRight | Release | Conclude
+RequestEffect = Operation | EndScanRight | Release | Finished

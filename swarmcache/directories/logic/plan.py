@@ -76,7 +76,7 @@ def clearing_for(entry: Entry, found: Found) -> Clearing:
 
 def is_same_file(ours: Entry, theirs: Entry) -> bool:
     """Whether two scans saw the same state of the file at one path."""
-    return ours.kind is theirs.kind is Kind.FILE and ours.marks == theirs.marks
+    return ours.kind is theirs.kind is Kind.FILE and ours.fingerprint == theirs.fingerprint
 
 
 def is_version(entry: Entry | None, version: FileVersion) -> bool:
@@ -108,8 +108,8 @@ def nameless_key(root: bytes, entry: Entry) -> Hashable | None:
     if not entry.inode:
         return None
     if is_bucket_path(root):
-        return without_selection(entry.real_path(root)), entry.marks
-    return entry.marks
+        return without_selection(entry.real_path(root)), entry.fingerprint
+    return entry.fingerprint
 
 
 def may_be_other_name(version: FileVersion, path: bytes) -> bool:

@@ -113,7 +113,7 @@ class DirectoryRequest:
         self._scan_right_timeout_s = scan_right_timeout_s(stall_s)
         self._scanned = goal.offered
         self._revised: Revised | None = None
-        self._outcome: ev.Conclude | None = None  # once no further attempt follows
+        self._outcome: ev.Finished | None = None  # once no further attempt follows
 
         # The scan:
         self._started_s = goal.called_s
@@ -405,7 +405,7 @@ class DirectoryRequest:
         return self._release()
 
     def _finish(self, error: Exception | None) -> list[RequestEffect]:
-        self._outcome = ev.Conclude(error)
+        self._outcome = ev.Finished(error)
         return self._release()
 
     def _release(self) -> list[RequestEffect]:
@@ -415,7 +415,7 @@ class DirectoryRequest:
     def _handle_releasing(self, event: RequestEvent, now_s: float) -> list[RequestEffect]:
         """Wait for ``Released``. Then answer, or begin the next attempt."""
         if isinstance(event, ev.OperationFailed):  # with all cancelled, only a withdrawal fails
-            self._outcome = self._outcome or ev.Conclude(event.error)
+            self._outcome = self._outcome or ev.Finished(event.error)
         if not isinstance(event, ev.Released):
             return []
         if self._packs is not None:

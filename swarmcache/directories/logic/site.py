@@ -151,7 +151,7 @@ class SiteAccounts:
         """The site copies whose files a copy has links to. They may be gone."""
         return self._site_ids.get(directory_id, frozenset())
 
-    def borrowers_of(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
+    def linking_to(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
         """The copies that have links to files of these site copies."""
         wanted = set(directory_ids)
         return [linking_id for linking_id, site_ids in self._site_ids.items() if site_ids & wanted]

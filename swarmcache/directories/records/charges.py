@@ -219,10 +219,10 @@ class Charges:
         with self._lock:
             return self._site_accounts.site_copies_of(directory_id)
 
-    def borrowers_of(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
+    def linking_to(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
         """The ids of the copies that have links to files of these."""
         with self._lock:
-            return self._site_accounts.borrowers_of(directory_ids)
+            return self._site_accounts.linking_to(directory_ids)
 
     def _whole(self, record: Record, key: DirectoryId) -> Size:
         """The size of a copy before discounts.

@@ -44,7 +44,7 @@ from swarmcache.values.batches import batches
 from swarmcache.values.ids import DirectoryId, VersionId
 from swarmcache.values.paths import is_below, is_within, parent_of, with_ancestors
 
-Look = dict["Protection", UsedPaths]  # the scans of /proc that several calls share, by disk
+ProcessScans = dict["Protection", UsedPaths]  # the scans of /proc that several calls share, by disk
 Keeper = TypeVar("Keeper")
 
 
@@ -144,7 +144,7 @@ class Protection:
         directory_ids: Iterable[DirectoryId],
         *,
         to_evict: bool = True,
-        look: Look | None = None,
+        look: ProcessScans | None = None,
     ) -> set[DirectoryId]:
         """The copies among these that a process uses.
 
@@ -170,7 +170,7 @@ class Protection:
         }
 
     def _used_copies(
-        self, asked: Collection[CachedDirectory], look: Look, *, named: bool
+        self, asked: Collection[CachedDirectory], look: ProcessScans, *, named: bool
     ) -> set[DirectoryId]:
         """The copies near these in which a process uses a path, and those that they link to."""
         used: set[DirectoryId] = set()

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 StatusFields = tuple[int, int, int, int, int, int, int, int, int, int]
 # Name, offset, size, mtime, and the mode, group and owner of ``Attributes``.
 NewFile = tuple[bytes, int, int, int, tuple[int, int, int]]
-Fingerprint = tuple[int, int, int, int]  # see ``Entry.marks``
+Fingerprint = tuple[int, int, int, int]  # see ``Entry.fingerprint``
 
 CHANGED = -1  # the result of ``read_sources`` for a file that has another fingerprint
 

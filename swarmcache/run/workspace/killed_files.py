@@ -16,11 +16,11 @@ import glob
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from swarmcache.directories.records.written import Role, roles_in
+from swarmcache.directories.records.written import Role, keep_written
 from swarmcache.errors import ConfigError
 from swarmcache.run.reports import first_that_fit, listed, send_problem
 from swarmcache.run.workspace.kept_cache import FILES_NAME
@@ -100,24 +100,20 @@ def _rescue_view(view: bytes, base: bytes, on_progress: OnProgress) -> None:
     with ExitStack() as stack:
         view_fd = os.open(view, OPEN_DIRECTORY)
         stack.callback(os.close, view_fd)
-        roles = {}
-        for path, role in roles_in(view_fd, os.geteuid()):
-            on_progress()
-            roles[path] = role
-
-        if Role.WRITTEN in roles.values():
-            _remove(roles, (Role.DISPOSABLE, Role.DIRECTORY), view_fd, on_progress)
-            move_out(view, base, killed_name(link_directories))
-            _remove(roles, (Role.RECORD,), view_fd, on_progress)
+        keep_written(
+            view_fd,
+            os.geteuid(),
+            lambda roles: _remove_unwritten(roles, view_fd, on_progress),
+            lambda: move_out(view, base, killed_name(link_directories)),
+            on_progress,
+        )
     os.unlink(lock)  # or else what a killed removal leaves of the view would pass for results
 
 
-def _remove(
-    roles: dict[bytes, Role], removed: Sequence[Role], view_fd: int, on_progress: OnProgress
-) -> None:
-    """Remove the entries with these roles, as far as possible. Directories go only if empty."""
+def _remove_unwritten(roles: dict[bytes, Role], view_fd: int, on_progress: OnProgress) -> None:
+    """Remove what the job has not written, as far as possible. Directories go only if empty."""
     for path, role in reversed(roles.items()):
-        if role in removed:
+        if role in (Role.DISPOSABLE, Role.DIRECTORY):
             on_progress()
             with suppress(OSError):
                 (os.rmdir if role is Role.DIRECTORY else os.unlink)(path, dir_fd=view_fd)

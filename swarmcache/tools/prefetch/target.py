@@ -17,7 +17,7 @@ import asyncio
 import time
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.daemon.driver import Directories, RequestDriver, Subject
+from swarmcache.directories.daemon.driver import Directories, RequestDriver, RequestedDirectory
 from swarmcache.directories.logic.events import Scanned
 from swarmcache.directories.logic.request import DirectoryRequest, Goal
 from swarmcache.engine.daemon.context import Context
@@ -227,7 +227,9 @@ class DirectoryPlacer:
             raise NotCached("the request does not name a snapshot of this directory")
 
         user = User(tree.uid, await self._context.on_disk(user_name, tree.uid))
-        subject = Subject(source, user, file_server, self._store.writable_of(source, user))
+        subject = RequestedDirectory(
+            source, user, file_server, self._store.writable_of(source, user)
+        )
         driver = RequestDriver(self._shared, subject, Goal(now_s(), offered=scanned))
         self._running[version.version_id] = driver.machine
         try:

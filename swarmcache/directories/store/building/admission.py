@@ -118,7 +118,7 @@ def release_after_abort(disk: Registry, disks: Sequence[Registry], cached: Cache
     if not record.used_s:  # no job has the copy, so a given file stays for its own sake
         arrived &= build_only
         with disk.lock:
-            record.guests = [key for key in record.guests if key in build_only]
+            record.extra_replicas = [key for key in record.extra_replicas if key in build_only]
     disk.holds.keep_only(cached, arrived.union(held_replicas(record)))
 
 

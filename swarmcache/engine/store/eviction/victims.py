@@ -22,7 +22,7 @@ from itertools import chain, product, tee
 from swarmcache.directories.records.record import Record
 from swarmcache.directories.store.eviction import DirectoryEviction, Summary
 from swarmcache.directories.store.extraction import has_additions, outdate_extractions
-from swarmcache.directories.store.protection import Look
+from swarmcache.directories.store.protection import ProcessScans
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import USES, Reason, Stays, Waiver, no_waiver
 from swarmcache.directories.views.daemon.view import tops_of_views
@@ -282,7 +282,7 @@ class Search:
         """
         unused: set[CopyId] = set()
         skip = set(skip)
-        look: Look = {}
+        look: ProcessScans = {}
         stays = Stays(self._disk, math.inf, self.waiver)
         while True:
             candidates: dict[CopyId, Candidate] = {}
@@ -311,7 +311,7 @@ class Search:
             for copy_id, queue in product(kept, queues):
                 queue.offered.pop(copy_id, None)
 
-    def _used_among(self, copy_ids: list[CopyId], look: Look) -> list[CopyId]:
+    def _used_among(self, copy_ids: list[CopyId], look: ProcessScans) -> list[CopyId]:
         """Those that a process uses. They count as used now, so the next searches skip them."""
         closed: set[CopyId] = set()
         for batch in batches(as_version_ids(copy_ids), FILES_MAX):

@@ -65,7 +65,7 @@ class UserLinks:
 
     def _has(self, cached: CachedDirectory, version: FileVersion) -> bool:
         """Whether a copy lists a version, or has got it as a single file since its last scan."""
-        if not (cached.ready and version.version_id in cached.record.guests):
+        if not (cached.ready and version.version_id in cached.record.extra_replicas):
             return is_version(cached.entry_at(version.path), version)
         replica = self._index.find(version.version_id)
         is_later = replica is not None and replica.created_s > cached.record.scanned_s

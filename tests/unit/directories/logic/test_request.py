@@ -105,7 +105,7 @@ def test_without_room_the_directories_behind_links_are_given_up_first():
         assert [each.name for each in request.last.snapshot.originals] == originals
         request.apply(ev.OperationFailed(refusal))
 
-    assert request.last == ev.Conclude(refusal)
+    assert request.last == ev.Finished(refusal)
 
 
 def test_without_room_ever_smaller_portions_are_tried():

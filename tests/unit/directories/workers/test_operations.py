@@ -41,7 +41,7 @@ def source(tmp_path):
 def read(source, nfs4_device=None):
     """The content of a source, or None if it counts as changed."""
     entry = entry_of(source)
-    buffer, files = memoryview(bytearray(entry.size_bytes)), [(bytes(source), 0, entry.marks)]
+    buffer, files = memoryview(bytearray(entry.size_bytes)), [(bytes(source), 0, entry.fingerprint)]
     (result,) = operations.read_sources(-1, buffer, files, nfs4_device)
     return None if result == operations.CHANGED else bytes(buffer)
 

@@ -100,8 +100,8 @@ def test_the_files_of_a_long_call_count_as_given_at_its_end(holds, whole, monkey
     monkeypatch.setattr(call_holds, "RENEW_AFTER_S", 0.0)
     connection = Connection()
     holds.join(connection, CALL).add([FIRST])
-    whole.trees.holds.ungiven.update([FIRST, SECOND])  # as a build does meanwhile
+    whole.trees.holds.build_only.update([FIRST, SECOND])  # as a build does meanwhile
 
     holds.release(connection, CALL)
 
-    assert whole.trees.holds.ungiven == {SECOND}
+    assert whole.trees.holds.build_only == {SECOND}
