@@ -31,7 +31,6 @@ from swarmcache.membership.logic.gossip.events import (
     SeedsKnown,
     SendDatagram,
     StatusMeasured,
-    TimePassed,
     TryConnect,
 )
 from swarmcache.membership.logic.gossip.records import (
@@ -52,6 +51,7 @@ from swarmcache.membership.logic.gossip.state import (
     GossipState,
 )
 from swarmcache.membership.logic.gossip.view import View
+from swarmcache.system.logic.time_passed import TimePassed
 
 EVENTS_MAX = 10**10
 CAPACITY_BYTES = 1 << 40

@@ -32,6 +32,7 @@ from swarmcache.directories.logic.request import DirectoryRequest, Goal
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.wire.control import SnapshotId
 from swarmcache.engine.wire.snapshot import Snapshot
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.values.ids import Digest
 
 RETRY_S = 0.5
@@ -160,7 +161,7 @@ class _Request:
         called_s = self._clock_s() - (self._engine.now_s - job.since_s)
         machine = DirectoryRequest(Goal(called_s, job.max_stale_s), daemon.budget, STALL_S)
         runner: MachineRunner[ev.RequestEvent, ev.RequestEffect] = MachineRunner(
-            self._runtime, job.node, machine, self._carry_out, ev.TimePassed()
+            self._runtime, job.node, machine, self._carry_out, TimePassed()
         )
         self._post = runner.post
         session.on_advance = partial(self._post, ev.ClientAdvanced())

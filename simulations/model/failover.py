@@ -15,7 +15,7 @@ from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
 from simulations.model.tracker_host import ActingTrackerHost
 from simulations.model.wires import TRACKER
-from swarmcache.engine.logic.node.events import TimePassed, TrackerLost
+from swarmcache.engine.logic.node.events import TrackerLost
 from swarmcache.engine.wire.control import ElectionState
 from swarmcache.membership.logic.failover import (
     CONNECT_S,
@@ -39,6 +39,7 @@ from swarmcache.membership.logic.failover import (
     UseTracker,
 )
 from swarmcache.membership.logic.sharing import SharingEvent
+from swarmcache.system.logic.time_passed import TimePassed
 
 # The time until nearly all of 1,000 nodes know of a change.
 GOSSIP_S = 5.0

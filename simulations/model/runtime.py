@@ -22,9 +22,9 @@ from simulations.model.tracker_host import Host, TrackerHost
 from simulations.model.wires import Wires
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.logic.node.events import NodeEffect, NodeEvent
-from swarmcache.engine.logic.node.events import TimePassed as NodeTimePassed
-from swarmcache.engine.logic.tracker.events import TimePassed as TrackerTimePassed
 from swarmcache.engine.logic.tracker.events import TrackerEffect, TrackerEvent
+from swarmcache.system.logic.time_passed import TimePassed as NodeTimePassed
+from swarmcache.system.logic.time_passed import TimePassed as TrackerTimePassed
 from swarmcache.values.ids import VersionId
 
 EVENTS_MAX = 100_000_000

@@ -15,6 +15,7 @@ from swarmcache.engine.logic.node.events import SiteReported
 from swarmcache.engine.logic.pin_owners import owner_of
 from swarmcache.site_list.logic import events as ev
 from swarmcache.site_list.logic.keeper import SILENT_S, SiteKeeper
+from swarmcache.system.logic.time_passed import TimePassed
 
 OWNER = owner_of(SOURCE.root)
 
@@ -49,7 +50,7 @@ class _SiteList:
         self._is_pinned = False
 
         runner: MachineRunner[ev.SiteEvent, ev.SiteEffect] = MachineRunner(
-            model.cluster, node, SiteKeeper(), self._carry_out, ev.TimePassed()
+            model.cluster, node, SiteKeeper(), self._carry_out, TimePassed()
         )
         self._post = runner.post
         self._post(ev.Listed((SOURCE.root,), model.interval_s))

@@ -27,7 +27,6 @@ from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.daemon.sources.adoption import adopted_version
 from swarmcache.engine.daemon.sources.examiner import SourceFile
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.net.link import address_of
 from swarmcache.engine.net.rpc import Channel
 from swarmcache.engine.wire.control import (
@@ -69,6 +68,7 @@ from swarmcache.locating.logic.holder_survey import (
     SurveyEvent,
     SurveyWanted,
 )
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.driver import Driver
 from swarmcache.system.service.event_loop import Spawn
 from swarmcache.values.batches import batches

@@ -39,7 +39,6 @@ from swarmcache.membership.logic.gossip.events import (
     SeedsKnown,
     SendDatagram,
     StatusMeasured,
-    TimePassed,
     TryConnect,
 )
 from swarmcache.membership.logic.gossip.members import MemberRecord, Members
@@ -48,6 +47,7 @@ from swarmcache.membership.logic.gossip.state import GossipState
 from swarmcache.membership.udp import Address, Datagrams
 from swarmcache.system.clock import boot_id, now_s
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.driver import Driver
 from swarmcache.system.service.event_loop import BackgroundTasks
 from swarmcache.system.service.executor import ThreadPool

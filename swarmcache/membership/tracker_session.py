@@ -19,12 +19,7 @@ import msgspec
 from aiohttp import web
 
 from swarmcache.engine.config import START_TRACKER, Config
-from swarmcache.engine.logic.node.events import (
-    TimePassed,
-    TrackerConnected,
-    TrackerLost,
-    TrackerMessage,
-)
+from swarmcache.engine.logic.node.events import TrackerConnected, TrackerLost, TrackerMessage
 from swarmcache.engine.logic.tracker.state import TrackerState
 from swarmcache.engine.net.link import (
     Link,
@@ -85,6 +80,7 @@ from swarmcache.membership.logic.failover import (
 )
 from swarmcache.membership.rejection_file import RejectionFile
 from swarmcache.system.clock import now_s
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.driver import Driver
 from swarmcache.system.service.event_loop import Spawn
 from swarmcache.system.service.start_up import collect_garbage_rarely

@@ -32,6 +32,7 @@ from swarmcache.site_list.logic.path_state import Confirmation
 from swarmcache.site_list.pins import SitePins
 from swarmcache.site_list.updates import FROM_SERVER_OPTION, Update
 from swarmcache.system.library_path import python_command
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.driver import Driver
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.units import rounded_size
@@ -56,7 +57,7 @@ class SiteList:
         context.site_confirmation = self._confirmation
         context.note_prefetch = self._note_prefetch
         self._driver: Driver[ev.SiteEvent, ev.SiteEffect] = Driver(
-            self._keeper, self._carry_out, ev.TimePassed()
+            self._keeper, self._carry_out, TimePassed()
         )
         self._processes: dict[bytes, _GetProcess] = {}  # the latest of each path
         self._disk_lock = asyncio.Lock()  # its waiters are served in order

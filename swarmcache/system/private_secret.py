@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from swarmcache.errors import DirectoryUnusable
-from swarmcache.system.files.disk_calls import closing_fd
+from swarmcache.system.files.descriptors import closing_fd
 
 SECRET_BYTES = 32
 _SECRET = "secret"  # noqa: S105 (a file name)

@@ -14,12 +14,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmcache.engine.logic.tracker.events import (
-    MessageReceived,
-    NodeConnected,
-    NodeLost,
-    TimePassed,
-)
+from swarmcache.engine.logic.tracker.events import MessageReceived, NodeConnected, NodeLost
 from swarmcache.engine.logic.tracker.nodes import LOST_S
 from swarmcache.engine.wire.control import (
     EvictionReport,
@@ -31,6 +26,7 @@ from swarmcache.engine.wire.control import (
     SiteCopy,
 )
 from swarmcache.system.clock import now_s
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.version import software_version
 from swarmcache.tools.dashboard import server as dashboard_server
 from swarmcache.tools.logic.document import NodeCondition

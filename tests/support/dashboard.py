@@ -8,11 +8,12 @@ from random import Random
 
 from aiohttp import web
 
-from swarmcache.engine.logic.tracker.events import MessageReceived, NodeConnected, TimePassed
+from swarmcache.engine.logic.tracker.events import MessageReceived, NodeConnected
 from swarmcache.engine.logic.tracker.state import TrackerState
 from swarmcache.engine.net.http import serving_http
 from swarmcache.engine.wire import control
 from swarmcache.system.clock import now_s
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.tools.dashboard.server import dashboard_routes
 from swarmcache.values.ids import VersionId
 from swarmcache.values.units import HostPort

@@ -1,8 +1,10 @@
 """Rules for the package's layout that its import contracts (see pyproject.toml) cannot express."""
 
+import ast
 import graphlib
 import pkgutil
 import re
+from collections import defaultdict
 
 import grimp
 import pytest
@@ -45,3 +47,35 @@ def test_the_modules_that_docstrings_and_design_pages_name_exist():
     }
 
     assert missing == set()
+
+
+def _public_classes(tree):
+    names = (node.name for node in tree.body if isinstance(node, ast.ClassDef))
+    return {name for name in names if not name.startswith("_")}
+
+
+@pytest.mark.slow
+def test_the_classes_that_a_feature_defines_or_imports_have_different_names():
+    """Each folder of ``engine/``, ``inputs/`` and ``tools/`` counts as a feature.
+
+    ``engine/wire/`` does not: it has the formats of all features, each in a module of its own.
+    """
+    trees = {
+        file.relative_to(REPOSITORY).with_suffix("").parts: ast.parse(file.read_text())
+        for file in PACKAGE.glob("**/*.py")
+    }
+    classes = {".".join(parts): _public_classes(tree) for parts, tree in trees.items()}
+
+    modules = defaultdict(set)  # by feature and name of a class
+    for parts, tree in trees.items():
+        feature = parts[1:3] if parts[1] in ("engine", "inputs", "tools") else parts[1:2]
+        if feature == ("engine", "wire"):
+            continue
+        for name in _public_classes(tree):
+            modules[feature, name].add(".".join(parts))
+        for node in ast.walk(tree):
+            if isinstance(node, ast.ImportFrom):
+                for name in {alias.name for alias in node.names} & classes.get(node.module, set()):
+                    modules[feature, name].add(node.module)
+
+    assert {key: found for key, found in modules.items() if len(found) > 1} == {}

@@ -59,6 +59,7 @@ from swarmcache.errors import (
 )
 from swarmcache.system.clock import now_s
 from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.buffers import drop_tracebacks
 from swarmcache.system.service.driver import Driver
 from swarmcache.values.ids import Digest, DirectoryId, VersionId
@@ -154,7 +155,7 @@ class RequestDriver:
         self._download = ActiveRequest(self._source.root, self._user.name, self.machine)
         self._channel = channel
         self._driver: Driver[ev.RequestEvent, ev.RequestEffect] = Driver(
-            self.machine, self._carry_out, ev.TimePassed()
+            self.machine, self._carry_out, TimePassed()
         )
 
         self._answer: asyncio.Future[Exception | None] = asyncio.Future()

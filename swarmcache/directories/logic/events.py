@@ -13,6 +13,7 @@ from msgspec import Struct
 from swarmcache.directories.logic.revision import Revised, Revision
 from swarmcache.engine.wire.control import GroupOfPacks, SnapshotId
 from swarmcache.engine.wire.snapshot import Entry, Segment, Snapshot
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.values.ids import Digest
 
 
@@ -137,10 +138,6 @@ class OperationFailed(Struct):
 
 class Released(Struct):
     """Nothing runs and nothing is held."""
-
-
-class TimePassed(Struct):
-    """The time returned by ``wake_at_s`` has been reached."""
 
 
 BuildEvent = Planned | GroupsFound | GroupEnded | SegmentFilled | LargeFilesCached

@@ -29,6 +29,7 @@ from swarmcache.engine.logic.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.engine.wire.directories import Done, EntryUnreadable, Quota, Tick
 from swarmcache.engine.wire.snapshot import SEGMENT_ENTRIES_MAX, Entry, Segment, Snapshot
 from swarmcache.errors import NoSpace, NotCached, ReasonCode, SourceChanged
+from swarmcache.system.logic.time_passed import TimePassed
 
 # A pack is one large chunk, so its transfer from a peer shows no progress until it is complete.
 PACK_STALL_FACTOR = 4
@@ -168,7 +169,7 @@ class DirectoryRequest:
                 return self._handle_build(event, now_s)
             case ev.OperationFailed():
                 return self._failed(event.error)
-            case ev.TimePassed():
+            case TimePassed():
                 return self._handle_time(now_s)
             case _:
                 raise AssertionError("nothing was to be released")

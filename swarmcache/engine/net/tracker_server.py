@@ -24,7 +24,6 @@ from swarmcache.engine.logic.tracker.events import (
     NodeRejected,
     ReportStatistics,
     SendMessage,
-    TimePassed,
     TrackerEffect,
     TrackerEvent,
 )
@@ -48,6 +47,7 @@ from swarmcache.engine.wire.control import (
 from swarmcache.engine.wire.status import Cluster
 from swarmcache.errors import EncryptionMismatch, Incompatible, NetworkProtocolMismatch
 from swarmcache.system.clock import now_s
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.driver import Driver
 
 log = logging.getLogger(__name__)

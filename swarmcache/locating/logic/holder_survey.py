@@ -18,8 +18,8 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.wire.control import Holders, NodeAddress, ReplicaPlace
+from swarmcache.system.logic.time_passed import TimePassed
 
 CONCURRENT_QUERIES_MAX = 32
 # The timeout for one node to connect, authenticate and stat some files. That takes milliseconds, or

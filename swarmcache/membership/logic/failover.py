@@ -39,9 +39,9 @@ from typing import Any, Protocol, TypeAlias
 from blake3 import blake3
 from msgspec import Struct, field
 
-from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.logic.tracker.handover import ACTING_GRANTS_S, LEASE_S
 from swarmcache.engine.wire.control import ACTING_TRACKERS_MAX, ElectionState, FailoverReport
+from swarmcache.system.logic.time_passed import TimePassed
 
 # Exponential backoff between attempts to reach the tracker. ``ACTING_NOTICES_S``, the time to
 # notice its return, is the maximum plus one attempt.

@@ -30,7 +30,6 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.logic.timers import backoff_s
 from swarmcache.engine.logic.tracker.handover import LEASE_S
 from swarmcache.engine.wire.control import ElectionState
@@ -45,6 +44,7 @@ from swarmcache.membership.logic.failover import (
     NodeUnreachable,
     UseActingTracker,
 )
+from swarmcache.system.logic.time_passed import TimePassed
 
 # The timeout of a query. A thousand nodes may connect to a new tracker at once.
 ASK_S = 5.0

@@ -31,6 +31,7 @@ from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.coordinator import Coordinator, JobPhase
 from swarmcache.run.processes import ignore_job_signals, refusal_of
 from swarmcache.system.console import report
+from swarmcache.system.logic.time_passed import TimePassed
 
 if TYPE_CHECKING:
     from swarmcache.run.plan_sealing import PlanSealer
@@ -207,7 +208,7 @@ class Swarm:
                 self._write(key.data)
             elif key.data is not None:
                 self._read(key.data, key.fd)
-        self._handle(events.TimePassed())
+        self._handle(TimePassed())
         return any(key.data is None for key, _ in ready)
 
     def _send(self, channel: _Channel, message: messages.Message | None) -> None:

@@ -33,6 +33,7 @@ from swarmcache.run.mounts import namespace
 from swarmcache.run.processes import DETACH_SIGNAL, become_idle
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.writes import FILE_CLOCK_LAG_S
+from swarmcache.system.logic.time_passed import TimePassed
 
 
 class _Fetcher:
@@ -78,7 +79,7 @@ class _Fetcher:
         self._events.put(rounds.Began())
         while not self._rounds.is_done:
             event = self._next_event()
-            is_progress_due = isinstance(event, rounds.TimePassed | rounds.RequestsEnded)
+            is_progress_due = isinstance(event, TimePassed | rounds.RequestsEnded)
             if is_progress_due and not self._rounds.is_ready:
                 send(self._context.requests.progress.take_report())
             if select.select([0], [], [], 0)[0]:  # the further line on stdin
@@ -118,7 +119,7 @@ class _Fetcher:
         try:
             return self._events.get(timeout=wait_s)
         except queue.Empty:
-            return rounds.TimePassed()
+            return TimePassed()
 
     def _handle(self, event: rounds.Event[JobInput]) -> None:
         for effect in self._rounds.handle(event, time.monotonic()):

@@ -38,7 +38,8 @@ from swarmcache.run.reports import send, send_problem
 from swarmcache.run.workspace.view_locks import take_view
 from swarmcache.system.copies import user_directory_of
 from swarmcache.system.files.attributes import own_account, rights_of, set_attributes
-from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, closing_fd
+from swarmcache.system.files.descriptors import closing_fd
+from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 from swarmcache.system.logic.copy_modes import CopyModes
 from swarmcache.values.globs import Globs
 from swarmcache.values.locations import LINK_MTIME_NS

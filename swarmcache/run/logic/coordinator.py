@@ -29,6 +29,7 @@ from swarmcache.run.logic.origins import totals_of_job
 from swarmcache.run.logic.phases import PhaseTimes
 from swarmcache.run.logic.problems import READ_ONLY, Problems, choices, isolated, summary
 from swarmcache.run.logic.release_rounds import ReleaseRounds
+from swarmcache.system.logic.time_passed import TimePassed
 
 if TYPE_CHECKING:  # most jobs have one node, and need no trial
     from swarmcache.engine.logic.networks import Trial
@@ -153,7 +154,7 @@ class Coordinator:
         if self.phase is not JobPhase.ENDING:
             self._phase_ends_s = now_s
         match event:
-            case events.TimePassed():
+            case TimePassed():
                 effects = [*self._beat(now_s), *self._end_trial(now_s), *self._release(now_s)]
                 return [*effects, *self._advance(now_s), *self._tell_gathered(now_s)]
             case events.Launched():

@@ -8,10 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from swarmcache.run.logic.protocol import Order, Plan, Report
-
-
-class TimePassed(Struct):
-    """The time of ``wake_at_s`` may have come."""
+from swarmcache.system.logic.time_passed import TimePassed
 
 
 class Launched(Struct):

@@ -22,6 +22,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from swarmcache.system.logic.time_passed import TimePassed
+
 PAUSE_MIN_S = 2.0  # between rounds; longer than a step of Lustre's timestamps
 PAUSE_MAX_S = 30.0
 # On a slow server, or with a huge directory that keeps changing, rounds take a fifth of the time.
@@ -63,10 +65,6 @@ class Compared(Struct):
 
     stale: Mapping[bytes, Collection[Cover]]
     denied: Collection[bytes] = ()
-
-
-class TimePassed(Struct):
-    """The time of ``wake_at_s`` may have come."""
 
 
 class Examine(Struct):

@@ -18,6 +18,7 @@ from typing import Generic, Protocol, TypeVar
 from msgspec import Struct
 
 from swarmcache.run.logic.retries import pauses_s
+from swarmcache.system.logic.time_passed import TimePassed
 
 
 class Wanted(Protocol):
@@ -83,10 +84,6 @@ class ReadyReported(Struct, Generic[Input]):
     """The result of ``ReportReady``, with the late inputs that are directories."""
 
     directories: Collection[Input]
-
-
-class TimePassed(Struct):
-    """The time of ``wake_at_s`` may have come."""
 
 
 # --- effects -------------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from swarmcache.run.logic.protocol import Input, InputKind, Link, Mount
 from swarmcache.run.logic.retries import pauses_s
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.values.paths import with_ancestors
 
 INSPECTION_PERIOD_S = 2.0
@@ -69,10 +70,6 @@ class Remounted(Struct):
 
     restored: Collection[bytes]
     outdated: Collection[bytes]
-
-
-class TimePassed(Struct):
-    """The time of ``wake_at_s`` may have come."""
 
 
 class Inspect(Struct):

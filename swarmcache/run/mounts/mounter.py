@@ -29,7 +29,7 @@ from swarmcache.run.reports import send
 from swarmcache.run.system_calls import bind, make_read_only, unmount
 from swarmcache.system.copies import is_alike
 from swarmcache.system.files.attributes import own_account, rights_of, set_attributes
-from swarmcache.system.files.disk_calls import closing_fd
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.linux import O_PATH
 from swarmcache.system.logic.copy_modes import CopyModes, Rights
 from swarmcache.system.procfs import read_mountinfo, unescaped

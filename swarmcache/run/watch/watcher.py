@@ -39,6 +39,7 @@ from swarmcache.run.workspace import links
 from swarmcache.run.writes import paths_open_for_writing
 from swarmcache.system.files.stale_names import listed_inodes
 from swarmcache.system.linux import O_TMPFILE
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.procfs import unescaped
 from swarmcache.values.paths import with_ancestors
 
@@ -80,8 +81,8 @@ class Watcher:
 
     def run(self) -> NoReturn:
         while True:
-            self._handle(watch.TimePassed())
-            self._handle_names(name_watch.TimePassed())
+            self._handle(TimePassed())
+            self._handle_names(TimePassed())
 
             wake_at_s = min(self._watch.wake_at_s(), self._name_watch.wake_at_s())
             self._serve(max(0.0, wake_at_s - time.monotonic()))

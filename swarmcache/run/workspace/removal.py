@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmcache.engine.client.workers import Workers
-from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, closing_fd
+from swarmcache.system.files.descriptors import closing_fd
+from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
 _DEPTH_MAX = 32

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, suppress
 
 from swarmcache.errors import DaemonRefused
 from swarmcache.run.reports import clean_up_pulse
-from swarmcache.system.files.disk_calls import closing_fd
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.locks import try_lock
 from swarmcache.values.locations import VIEW_PREFIX
 from swarmcache.values.views import HANDOVER_S, LOCK_FILE_MAX_BYTES, LOCK_SUFFIX, links_in_lock

@@ -9,6 +9,7 @@ from msgspec import Struct
 from swarmcache.engine.wire.control import SiteCopy
 from swarmcache.engine.wire.directories import Need
 from swarmcache.site_list.logic.room import CapacityAndPins
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.values.ids import NO_VERSION, VersionId
 
 
@@ -101,10 +102,6 @@ class Prefetched(Struct, frozen=True):
     """This node has sent or received a ``prefetch`` of ``path``, which is a real path."""
 
     path: bytes
-
-
-class TimePassed(Struct, frozen=True):
-    """The time of ``wake_at_s`` has come."""
 
 
 StepEnded: TypeAlias = Got | Pinned | Failed | RoomMeasured

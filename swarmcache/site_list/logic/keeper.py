@@ -32,6 +32,7 @@ from swarmcache.site_list.logic import events as ev
 from swarmcache.site_list.logic.events import PinnedCopy, SiteEffect, SiteEvent
 from swarmcache.site_list.logic.path_state import RETRY_MIN_S, Confirmation, PathState
 from swarmcache.site_list.logic.room import CapacityAndPins, giving_way
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.values.ids import VersionId
 
 CHECKS_MAX = 4  # each is a process; a few let small paths pass a large one
@@ -95,7 +96,7 @@ class SiteKeeper:
             case ev.Prefetched():
                 for entry in self._entries.values():
                     entry.note_prefetch(event.path, now_s)
-            case ev.TimePassed():
+            case TimePassed():
                 self._abandon_silent(now_s, effects)
 
         if now_s >= self._survey_at_s:

@@ -14,8 +14,8 @@ import mmap
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 
@@ -103,15 +103,6 @@ class DiskErrors:
 
 
 disk_errors = DiskErrors
-
-
-@contextmanager
-def closing_fd(fd: int) -> Iterator[int]:
-    """``contextlib.closing`` for a file descriptor."""
-    try:
-        yield fd
-    finally:
-        os.close(fd)
 
 
 def reserve(fd: int, size_bytes: int, *, keep_size: bool = False) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import Credentials, acting_as
 from swarmcache.engine.daemon.local.ipc import LocalConnection
-from swarmcache.system.files.disk_calls import closing_fd
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.linux import O_PATH
 
 DENIED = "you may no longer read its source"

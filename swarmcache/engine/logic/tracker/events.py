@@ -9,6 +9,7 @@ from msgspec import Struct
 from swarmcache.engine.wire.control import FromTracker, ToTracker
 from swarmcache.engine.wire.status import Statistics
 from swarmcache.errors import TurnedAway
+from swarmcache.system.logic.time_passed import TimePassed
 
 
 class NodeConnected(Struct):
@@ -37,10 +38,6 @@ class NodeLost(Struct):
 
     session: int
     timed_out: bool = False
-
-
-class TimePassed(Struct):
-    """The timer set for ``wake_at_s`` has fired."""
 
 
 TrackerEvent: TypeAlias = NodeConnected | NodeRejected | MessageReceived | NodeLost | TimePassed

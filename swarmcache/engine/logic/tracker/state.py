@@ -37,6 +37,7 @@ from swarmcache.engine.logic.tracker.writes import TrackerWrites
 from swarmcache.engine.wire import control
 from swarmcache.engine.wire import status as doc
 from swarmcache.errors import EncryptionMismatch, TurnedAway
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.values.ids import VersionId
 
 SEEDS_PER_REPLY = 3
@@ -133,7 +134,7 @@ class TrackerState:
                     node.timed_out = event.timed_out
                     self._nodes.remember_lost(node, now_s)
                     self._lose_node(node, now_s, effects)
-            case ev.TimePassed():
+            case TimePassed():
                 self._handle_time(now_s, effects)
                 self._admission.begin_slice()
                 self._slice_at_s = None

@@ -7,6 +7,7 @@ from enum import Enum
 from typing import TypeAlias
 
 from swarmcache.membership.logic.gossip.records import NodeStatus
+from swarmcache.system.logic.time_passed import TimePassed
 
 # The timeout of ``TryConnect``: a thousand round trips of a cluster network.
 CONNECT_S = 1.0
@@ -56,11 +57,6 @@ class ConnectTried:
 @dataclass(slots=True)
 class Leaving:
     """The daemon is shutting down. Send the returned datagrams, then stop."""
-
-
-@dataclass(slots=True)
-class TimePassed:
-    """The time given by ``wake_at_s`` has been reached."""
 
 
 GossipEvent: TypeAlias = (

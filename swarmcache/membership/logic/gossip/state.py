@@ -45,7 +45,6 @@ from swarmcache.membership.logic.gossip.events import (
     MembersChanged,
     SeedsKnown,
     StatusMeasured,
-    TimePassed,
     TryConnect,
 )
 from swarmcache.membership.logic.gossip.failure_detector import (
@@ -109,6 +108,7 @@ from swarmcache.membership.logic.gossip.suspicion import (
     Claims,
 )
 from swarmcache.membership.logic.gossip.view import MEMBERS_MAX, Newcomer, View
+from swarmcache.system.logic.time_passed import TimePassed
 
 # A node's bandwidth budget, and the share for status records. With the burst after a pause, a node
 # sends at most 15.8 kB/s over ten seconds. With 1,000 nodes and a status every 11 s, they use half.

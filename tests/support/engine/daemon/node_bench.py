@@ -21,7 +21,6 @@ from swarmcache.engine.logic.node.events import (
     ReplicaOffered,
     SendToTracker,
     SpaceReserved,
-    TimePassed,
     TrackerConnected,
     TrackerMessage,
 )
@@ -38,6 +37,7 @@ from swarmcache.engine.wire.control import (
     Registered,
     Renewed,
 )
+from swarmcache.system.logic.time_passed import TimePassed
 
 CHUNK_BYTES = 1000
 ME = NodeAddress("m:1", 2)

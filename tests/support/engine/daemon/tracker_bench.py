@@ -17,7 +17,6 @@ from swarmcache.engine.logic.tracker.events import (
     NodeLost,
     ReportStatistics,
     SendMessage,
-    TimePassed,
     TrackerEffect,
 )
 from swarmcache.engine.logic.tracker.state import TrackerState
@@ -32,6 +31,7 @@ from swarmcache.engine.wire.control import (
     Register,
     ToTracker,
 )
+from swarmcache.system.logic.time_passed import TimePassed
 
 MIB = 1 << 20
 FILE = b"f" * 32

@@ -10,7 +10,6 @@ from swarmcache.engine.logic.node.events import (
     NodeEffect,
     NodeEvent,
     SendToTracker,
-    TimePassed,
     TrackerConnected,
     TrackerMessage,
     WriterAnswered,
@@ -27,6 +26,7 @@ from swarmcache.engine.wire.control import (
     WantWrite,
     WriteLease,
 )
+from swarmcache.system.logic.time_passed import TimePassed
 
 SERVER = "nfs01:/export"
 STALL_S = 5.0

@@ -19,6 +19,7 @@ from swarmcache.engine.wire.snapshot import (
     encode_snapshot,
 )
 from swarmcache.errors import NoSpace, NotCached, ReasonCode, SourceChanged
+from swarmcache.system.logic.time_passed import TimePassed
 
 STALL_S = 5.0
 LARGE = Entry(b"large", Kind.FILE, PACKED_FILE_MAX_BYTES + 1)
@@ -51,7 +52,7 @@ class Request:
 
     def wake(self):
         self.now_s = self.machine.wake_at_s()
-        self.apply(ev.TimePassed())
+        self.apply(TimePassed())
 
     def scan(self, result):
         """Returns whether the scan was careful."""

@@ -8,6 +8,7 @@ from swarmcache.engine.logic.networks import OFFERS_MAX, Interface, ranked
 from swarmcache.run.logic import events
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.coordinator import Coordinator
+from swarmcache.system.logic.time_passed import TimePassed
 from tests.support.run.plans import PLAN, TIMEOUT_S
 
 SPEEDS = {"docker0": 0, "eth1": 1000, "eth0": 1000, "eth10": 25_000, "ib0": None}
@@ -56,7 +57,7 @@ def test_all_nodes_join_on_the_best_network_that_all_reach(seed):
     rng.shuffle(lines)
 
     def handle(event, now_s=0.0):
-        for effect in state.handle(event, now_s) + state.handle(events.TimePassed(), now_s):
+        for effect in state.handle(event, now_s) + state.handle(TimePassed(), now_s):
             if isinstance(effect, events.Send) and isinstance(effect.message, messages.Join):
                 joins.append(effect.message)
 
@@ -65,7 +66,7 @@ def test_all_nodes_join_on_the_best_network_that_all_reach(seed):
         handle(events.Heard(0, node, line))
     working = [offer for offer in offers if offer not in failed]
     if "silent" in kinds:
-        handle(events.TimePassed(), TIMEOUT_S / 2)
+        handle(TimePassed(), TIMEOUT_S / 2)
         working.sort(key=lambda offer: offer != default)
 
     trial = [messages.Join(default, offers)] if len(offers) > 1 else []

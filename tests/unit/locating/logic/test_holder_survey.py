@@ -8,7 +8,6 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.wire.control import Holders, NodeAddress, ReplicaPlace
 from swarmcache.locating.logic.holder_survey import (
     ANSWER_S,
@@ -24,6 +23,7 @@ from swarmcache.locating.logic.holder_survey import (
     SurveyEvent,
     SurveyWanted,
 )
+from swarmcache.system.logic.time_passed import TimePassed
 
 HELD = ReplicaPlace(b"/cache/ann", True)
 

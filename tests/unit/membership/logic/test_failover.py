@@ -14,7 +14,6 @@ from random import Random
 
 import pytest
 
-from swarmcache.engine.logic.node.events import TimePassed
 from swarmcache.engine.logic.tracker.handover import LEASE_S, PRESENT_S, Handover
 from swarmcache.engine.wire.control import ElectionState
 from swarmcache.membership.logic.failover import (
@@ -46,6 +45,7 @@ from swarmcache.membership.logic.failover import (
     UseTracker,
     order_of,
 )
+from swarmcache.system.logic.time_passed import TimePassed
 
 TRACKER = "tracker"
 LATENCY_S = 0.005

@@ -12,6 +12,7 @@ from swarmcache.errors import LocalError
 from swarmcache.run.logic import events
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.coordinator import STOP_MAX_S, Coordinator, JobPhase
+from swarmcache.system.logic.time_passed import TimePassed
 from tests.support.run.plans import PLAN, TIMEOUT_S
 
 HEALTHY = ("quick", "slow")
@@ -71,7 +72,7 @@ class Job:
             wake_s = self.state.wake_at_s()
             if not self.due or wake_s < self.due[0][0]:
                 self.now_s = max(self.now_s, wake_s)
-                self.handle(events.TimePassed())
+                self.handle(TimePassed())
                 assert self.state.phase is JobPhase.DONE or self.state.wake_at_s() > self.now_s
                 continue
             self.now_s, node = heapq.heappop(self.due)
@@ -167,7 +168,7 @@ def test_a_late_fallback_is_told_of_the_tracker():
     state.handle(events.Launched(0, ["n0"]), 0)
     state.handle(events.Launched(1, ["n1"], has_fallback=True), 0)
     state.handle(events.Heard(0, 0, messages.Hello("n0", "n0:1")), 1)
-    state.handle(events.TimePassed(), 1)
+    state.handle(TimePassed(), 1)
     state.handle(events.LauncherEnded(1, "ssh timed out"), 2)
 
     effects = state.handle(events.Launched(1, ["n1"]), 2)
@@ -182,6 +183,6 @@ def test_if_the_fallback_fails_too_both_reasons_are_told():
     state.handle(events.Launched(0, ["n0"]), 0)
     state.handle(events.LauncherEnded(0, "no task"), 0)
 
-    (told,) = state.handle(events.TimePassed(), 0)
+    (told,) = state.handle(TimePassed(), 0)
 
     assert told.line.endswith("no task; before that: no login")

@@ -9,6 +9,7 @@ from swarmcache.engine.wire.deliveries import Manner
 from swarmcache.run.logic import watch
 from swarmcache.run.logic.deliveries import Original, Refusal, WriteFate, judge
 from swarmcache.run.logic.protocol import Mount
+from swarmcache.system.logic.time_passed import TimePassed
 
 MOUNT = Mount(b"/nfs/a", b"/nfs/a", b"/cache/nfs/a", b"/cache", size_bytes=5, mtime_ns=7)
 AS_MOUNTED = Original(exists=True, is_writable=True, is_replaceable=True, state=(5, 7))
@@ -57,6 +58,6 @@ def test_a_released_file_is_uncovered_once_and_never_mounted_again(is_early):
 
     assert effects == [watch.Uncover([MOUNT.point])]
     state.handle(watch.MountsListed(set()), 1)
-    state.handle(watch.TimePassed(), 1000)
-    assert state.handle(watch.TimePassed(), 1000) == []
+    state.handle(TimePassed(), 1000)
+    assert state.handle(TimePassed(), 1000) == []
     state.check()

@@ -7,6 +7,7 @@ import pytest
 
 from swarmcache.run.logic import name_watch
 from swarmcache.run.logic.name_watch import PAUSE_MAX_S, PAUSE_MIN_S, Cover
+from swarmcache.system.logic.time_passed import TimePassed
 
 COVERS = [Cover(number, b"/%d" % (number % 3), b"%d" % number) for number in range(30)]
 
@@ -29,7 +30,7 @@ class Node:
 
     def round(self, now_s, duration_s=0):
         past = {cover: at_s for cover, at_s in self.replaced_s.items() if at_s <= now_s}
-        (examine,) = self.machine.handle(name_watch.TimePassed(), now_s)
+        (examine,) = self.machine.handle(TimePassed(), now_s)
         stamps = dict.fromkeys(examine.parents, (1, -1, -1))
         for cover in sorted(past, key=past.get):
             if cover.parent in stamps:

@@ -4,6 +4,7 @@ from swarmcache.run.logic import events
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.coordinator import Coordinator
 from swarmcache.run.logic.phases import PhaseTimes
+from swarmcache.system.logic.time_passed import TimePassed
 from tests.support.run.plans import PLAN
 
 
@@ -27,10 +28,10 @@ def test_each_phase_is_told_once_with_its_slowest_node_and_late_ones_in_the_end(
     )
 
     before = told(
-        state, 14, *heard(1, messages.Timed(2, 4, busy_s=4), messages.Ready()), events.TimePassed()
+        state, 14, *heard(1, messages.Timed(2, 4, busy_s=4), messages.Ready()), TimePassed()
     )
     told(state, 15, *heard(0, messages.Timed(3, 1, 0.5)), events.StopWanted(True, True))
-    after = told(state, 16, events.LauncherEnded(0, ""), events.TimePassed())
+    after = told(state, 16, events.LauncherEnded(0, ""), TimePassed())
 
     assert before == [
         "start took 2.00 s on b, the slowest of 2 nodes",
@@ -47,6 +48,6 @@ def test_the_wait_for_a_silent_node_is_a_phase():
     told(state, 11, *heard(0, messages.Serving()))
     told(state, 13, *heard(0, messages.Ready()))
 
-    lines = [line for now_s in range(14, 71) for line in told(state, now_s, events.TimePassed())]
+    lines = [line for now_s in range(14, 71) for line in told(state, now_s, TimePassed())]
 
     assert lines[-3:] == ["start took 1.00 s", "check took 2.00 s", "stall took 57.00 s"]

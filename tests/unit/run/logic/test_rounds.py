@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from swarmcache.run.logic import rounds
+from swarmcache.system.logic.time_passed import TimePassed
 
 
 @dataclass(frozen=True)
@@ -23,8 +24,8 @@ def play(inputs, fails=lambda _: False, job_starts=lambda: False, is_last=lambda
     while not machine.is_done:
         if not events:
             now_s = machine.wake_at_s()
-            assert machine.handle(rounds.TimePassed(), now_s - 0.1) == []
-            events.append(rounds.TimePassed())
+            assert machine.handle(TimePassed(), now_s - 0.1) == []
+            events.append(TimePassed())
         if job_starts():
             job_runs = True
             machine.handle(rounds.JobStarted(), now_s)

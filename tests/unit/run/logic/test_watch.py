@@ -6,6 +6,7 @@ import pytest
 
 from swarmcache.run.logic import watch
 from swarmcache.run.logic.protocol import Link, Mount
+from swarmcache.system.logic.time_passed import TimePassed
 
 A, B = Mount(b"/a", b"/a", b"/1/a", b"/1"), Mount(b"/b", b"/b", b"/2/b", b"/2")
 LINK = Link(0, b"/1/c", b"/1")
@@ -22,7 +23,7 @@ def remounts_in_an_hour(machine, points, *, outage_s=0, outdated=()):
     """The time and the points of each attempt."""
     attempts = []
     while (now_s := machine.wake_at_s()) < 3600:
-        match machine.handle(watch.TimePassed(), now_s):
+        match machine.handle(TimePassed(), now_s):
             case [watch.Inspect()]:
                 machine.handle(watch.MountsListed(points), now_s)
             case [watch.Remount(mounts)]:

@@ -11,6 +11,7 @@ from swarmcache.site_list.logic import events as ev
 from swarmcache.site_list.logic.keeper import CHECKS_MAX, RELOAD_DELAY_S, SILENT_S, SiteKeeper
 from swarmcache.site_list.logic.path_state import RETRY_MAX_S, RETRY_MIN_S
 from swarmcache.site_list.logic.room import CapacityAndPins, giving_way
+from swarmcache.system.logic.time_passed import TimePassed
 
 INTERVAL_S = 3600.0
 A, B = b"/nfs/a", b"/nfs/b"
@@ -50,7 +51,7 @@ class Node:
         end_s = self.now_s + limit_s
         while not self.effects and (at_s := self.keeper.wake_at_s()) is not None and at_s <= end_s:
             self.now_s = max(self.now_s, at_s)
-            self.handle(ev.TimePassed())
+            self.handle(TimePassed())
         return self.take()
 
     def succeed(self, path, age_s=0.0, mtime_ns=0, lacks="", **fields):

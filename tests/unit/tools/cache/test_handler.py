@@ -25,7 +25,6 @@ from swarmcache.engine.logic.node.events import (
     NodeEvent,
     ReplicaDropped,
     ReplicasRecovered,
-    TimePassed,
 )
 from swarmcache.engine.logic.node.state import NodeState
 from swarmcache.engine.store.cache_dir import CacheDir
@@ -49,6 +48,7 @@ from swarmcache.engine.wire.local import (
     encode_request,
 )
 from swarmcache.system.files.disk_calls import Stamp
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.driver import Driver
 from swarmcache.tools.cache import handler as cache_requests
 from swarmcache.tools.cache.handler import REQUESTS_PER_USER_MAX, CacheHandler

@@ -28,7 +28,6 @@ from swarmcache.engine.logic.tracker.events import (
     NodeLost,
     SendMessage,
 )
-from swarmcache.engine.logic.tracker.events import TimePassed as TrackerTimePassed
 from swarmcache.engine.logic.tracker.grants import LEASE_MARGIN_S
 from swarmcache.engine.logic.tracker.handover import LEASE_S
 from swarmcache.engine.logic.tracker.state import TrackerState
@@ -46,6 +45,7 @@ from swarmcache.engine.wire.control import (
     WantWrite,
     WriteLease,
 )
+from swarmcache.system.logic.time_passed import TimePassed as TrackerTimePassed
 from tests.support.engine.daemon.write_bench import SERVER, STALL_S, NodeBench
 
 # --- the node's state machine ---------------------------------------------------------------------

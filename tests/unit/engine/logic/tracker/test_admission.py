@@ -4,8 +4,9 @@ from random import Random
 
 from swarmcache.engine.logic.tracker import admission, state
 from swarmcache.engine.logic.tracker.admission import SLICE_GAP_S, SLICE_WORK
-from swarmcache.engine.logic.tracker.events import SendMessage, TimePassed
+from swarmcache.engine.logic.tracker.events import SendMessage
 from swarmcache.engine.wire.control import Joined, Leave, Locate, Located, Peers, Renewed, Replicas
+from swarmcache.system.logic.time_passed import TimePassed
 from tests.support.engine.daemon.tracker_bench import FILE, Bench
 
 PAGES = [[Random(page * 1000 + n).randbytes(32) for n in range(1000)] for page in range(12)]

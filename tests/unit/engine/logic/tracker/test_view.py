@@ -6,16 +6,12 @@ from random import Random
 import msgspec
 import pytest
 
-from swarmcache.engine.logic.tracker.events import (
-    MessageReceived,
-    NodeConnected,
-    NodeLost,
-    TimePassed,
-)
+from swarmcache.engine.logic.tracker.events import MessageReceived, NodeConnected, NodeLost
 from swarmcache.engine.logic.tracker.state import TrackerState
 from swarmcache.engine.logic.tracker.view import NAMED_MAX
 from swarmcache.engine.net.metrics import tracker_metrics
 from swarmcache.engine.wire.control import Heartbeat, NodeAddress, Register, SiteCopy
+from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.tools.doctor.cluster_checks import check_disks, check_site_list
 from swarmcache.tools.doctor.findings import Report
 from swarmcache.tools.logic.overview import Overview

@@ -26,7 +26,6 @@ from swarmcache.membership.logic.gossip.events import (
     MembersChanged,
     SeedsKnown,
     SendDatagram,
-    TimePassed,
     TryConnect,
 )
 from swarmcache.membership.logic.gossip.members import MemberRecord
@@ -77,6 +76,7 @@ from swarmcache.membership.logic.gossip.records import (
 from swarmcache.membership.logic.gossip.sender import OVERHEAD_BYTES
 from swarmcache.membership.logic.gossip.state import GossipState
 from swarmcache.membership.logic.gossip.suspicion import RECORD_AGE_MAX_S, TOMBSTONE_S, WARNED_S
+from swarmcache.system.logic.time_passed import TimePassed
 
 EPOCH = 1_000
 SELF = ring_id("self:1")
