@@ -167,7 +167,8 @@ def resolved(path: str, start: str = ".") -> str | None:
         target, is_followed_by_rsync = _read_trusted_link(entry)
         if not target:
             return None
-        names[:0], links = target.split("/"), links + 1
+        names[:0] = (name for name in target.split("/") if name != ".")  # it has a meaning for -R
+        links += 1
         passed = "/" if os.path.isabs(target) else passed
         if not is_followed_by_rsync:
             path = f"{passed.rstrip('/')}/{'/'.join(names).lstrip('/')}"

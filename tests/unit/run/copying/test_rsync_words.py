@@ -20,6 +20,7 @@ def top(tmp_path, monkeypatch):
     links = {"root": "real", "root-absolute": top / "real", "root-file": "real/file"}
     links |= {"root-dangling": "none", "real/root-up": "../root/d", "root-loop": "root-loop"}
     links |= {"own": "root/d", "own-plain": "real", "stranger": "root", "real/stranger": "d"}
+    links |= {"root-dotted": "./real/."}
     for name, target in links.items():
         (top / name).symlink_to(target)
 
@@ -43,6 +44,7 @@ def top(tmp_path, monkeypatch):
         ("root", "@/real"),
         ("root/", "@/real/"),
         ("@/root/new/./x//", "@/real/new/./x//"),
+        ("root-dotted/d/./x", "@/real/d/./x"),  # for -R, only the user's "/./" may count
         ("root-absolute/d", "@/real/d"),
         ("real/root-up/..", "@/real/d/.."),
         ("new/../root", "@/real"),
