@@ -18,11 +18,11 @@ from swarmcache.system.confined import UNREACHABLE, open_within, status_within
 from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 from swarmcache.system.linux import O_PATH
-from swarmcache.values.locations import EXTRACTIONS_ROOT, KILLED_PREFIX, LINK_MTIME_NS, VIEW_PREFIX
+from swarmcache.values.locations import EXTRACTIONS_ROOT, LINK_MTIME_NS, VIEW_PREFIX
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
 CACHE_TAG = b"CACHEDIR.TAG"
-_OWN_PREFIXES = (b".swarmcache-", VIEW_PREFIX, KILLED_PREFIX)
+_OWN_PREFIXES = (b".swarmcache-", VIEW_PREFIX)
 _ARCHIVES = EXTRACTIONS_ROOT.removeprefix(b"/")
 
 

@@ -9,6 +9,8 @@ from contextlib import suppress
 
 from swarmcache.directories.logic.layout import is_library_lock
 from swarmcache.directories.records.written import CACHE_TAG, is_disposable
+from swarmcache.system.copies import is_user_directory
+from swarmcache.values.locations import KILLED_PREFIX
 
 # Given a directory and its entries, returns those that a walk is to examine.
 Sift = Callable[[bytes, Iterable[os.DirEntry[bytes]]], Iterable[os.DirEntry[bytes]]]
@@ -32,7 +34,7 @@ def walk(
         for entry in _entries_to_examine(directories.pop(), sift):
             try:
                 if entry.is_dir(follow_symlinks=False):
-                    if enter(entry.path):
+                    if not _is_of_killed_job(entry) and enter(entry.path):
                         directories.append(entry.path)
                 elif entry.is_symlink() or entry.is_file():
                     status = os.lstat(entry.path)
@@ -40,6 +42,11 @@ def walk(
                         yield entry.path, status
             except OSError:
                 continue
+
+
+def _is_of_killed_job(entry: os.DirEntry[bytes]) -> bool:
+    """Whether a directory has a killed job's files. A copy of it elsewhere is this job's work."""
+    return entry.name.startswith(KILLED_PREFIX) and is_user_directory(os.path.dirname(entry.path))
 
 
 def _entries_to_examine(directory: bytes, sift: Sift | None) -> list[os.DirEntry[bytes]]:

@@ -8,6 +8,7 @@ import pytest
 from swarmcache.directories.records.reader import RecordReader
 from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.run.workspace.added_files import Copy, Search
+from swarmcache.run.workspace.walking import walk
 from tests.support.directories.cached_trees import Tree, open_cache
 from tests.support.run.views import Job
 
@@ -61,3 +62,19 @@ def test_an_edit_that_keeps_size_and_mtime_is_found(job):
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
     assert found(job, since_ns) == {b"sub/c": True}
+
+
+def test_a_killed_jobs_directory_that_the_job_has_copied_into_its_tree_is_searched(job):
+    (job.top / "d/swarmcache-killed-77").mkdir()
+    (job.top / "d/swarmcache-killed-77/resumed").write_text("1")
+
+    assert found(job, a_time_ns()) == {b"swarmcache-killed-77/resumed": False}
+
+
+def test_a_killed_jobs_directory_is_not_searched_where_it_was_left(job):
+    (job.shared / "swarmcache-killed-77").mkdir()
+    (job.shared / "swarmcache-killed-77/result").write_text("1")
+
+    names = {os.path.basename(path) for path, _ in walk(bytes(job.shared), lambda _: True)}
+
+    assert b"a" in names and b"result" not in names
