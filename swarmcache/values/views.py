@@ -19,7 +19,7 @@ from swarmcache.values.locations import KILLED_PREFIX, VIEW_PREFIX
 
 LOCK_SUFFIX = b".lock"
 LOCK_FILE_MAX_BYTES = 4096
-# In the directory of a killed job: a symbolic link that is as old as the message to its user.
+# In the directory of a killed job: an empty file that is as old as the message to its user.
 TOLD_MARK = b".swarmcache-told"
 _JOB_NAME_MAX_BYTES = 100
 # For this long after a job has taken a view, its lock may be passing from one process to another.

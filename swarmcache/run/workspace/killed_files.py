@@ -191,7 +191,7 @@ def announce(directories: Iterable[bytes]) -> None:
 def _mark_as_told(directory: bytes) -> bool:
     """Returns False if it was marked already. On a full disk it stays, and is named again."""
     try:
-        os.symlink(b".", directory + b"/" + TOLD_MARK)
+        open(directory + b"/" + TOLD_MARK, "xb").close()
     except (FileExistsError, FileNotFoundError):
         return False
     except OSError:

@@ -44,7 +44,7 @@ def test_the_daemon_removes_only_those_that_a_job_has_named(root):
         )
         untold, told = (killed_files_of_ann(node, root, name) for name in ("1", "2"))
 
-        (told / os.fsdecode(TOLD_MARK)).symlink_to(".")
+        (told / os.fsdecode(TOLD_MARK)).touch()
 
         wait_until(lambda: not told.exists(), 60, "the expiry")
         assert (untold / "checkpoint").exists()

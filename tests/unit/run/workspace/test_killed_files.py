@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -192,3 +193,14 @@ def test_only_a_directory_that_was_named_may_expire(tmp_path, monkeypatch):
     for _ in directories:
         announce()
     assert announce() == directories and "more" not in messages[-1]
+
+
+def test_a_named_directory_can_be_copied_by_a_tool_that_follows_links(tmp_path, monkeypatch):
+    monkeypatch.setattr(killed_files, "send_problem", lambda *_, **__: None)
+    (directory := tmp_path / "swarmcache-killed-1-ab").mkdir()
+    (directory / "result").touch()
+    killed_files.announce([bytes(directory)])
+
+    shutil.copytree(directory, tmp_path / "copy")
+
+    assert len(list(tmp_path.glob("copy/**/result"))) == 1

@@ -142,7 +142,7 @@ def test_they_expire_only_after_their_user_was_told_also_after_a_restart(open_ca
     assert job.charge_bytes() >= MIB
 
     (job.shared / "swarmcache-killed-1-untold").mkdir()
-    mark.symlink_to(".")
+    mark.touch()
     os.utime(mark, (100, 100), follow_symlinks=False)
     views.remove_told(99)
     assert job.kept.exists()
