@@ -28,7 +28,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.system.files.attributes import set_attributes
 from swarmcache.system.files.disk_calls import write_all
-from swarmcache.system.logic.copy_modes import NO_ID, UNKNOWN, Attributes
+from swarmcache.system.logic.copy_modes import NO_ID, UNKNOWN, CopyAttributes
 from swarmcache.values.batches import batches
 from swarmcache.values.paths import is_within, parent_of
 
@@ -389,7 +389,7 @@ class _CopyAttributes:
         self._modes = files.modes
         self.by_rights = files.attributes_for(record.reader)
 
-    def of(self, entry: Entry, *, writable: bool = False) -> Attributes:
+    def of(self, entry: Entry, *, writable: bool = False) -> CopyAttributes:
         """What a new file gets."""
         if writable:
             return self._modes.of_writable_file(entry.rights, entry.executable, self._record.reader)
@@ -404,7 +404,7 @@ class _CopyAttributes:
         """Whether a small file needs no correction."""
         return entry.mode == UNKNOWN or self._nearest(status, entry).are_those_of(status)
 
-    def _nearest(self, status: os.stat_result, entry: Entry) -> Attributes:
+    def _nearest(self, status: os.stat_result, entry: Entry) -> CopyAttributes:
         """What an existing file should have. A scan in a user namespace sees no groups, so it
         leaves a file as it is if that would be right for the file's present group."""
         if entry.group == NO_ID:
@@ -439,7 +439,7 @@ class _CopyAttributes:
                 return self._rewrite(index, entry, fd, wanted)
         return True
 
-    def _rewrite(self, index: int, entry: Entry, fd: int, wanted: Attributes) -> bool:
+    def _rewrite(self, index: int, entry: Entry, fd: int, wanted: CopyAttributes) -> bool:
         """Replace an open file by a new one with the same content; False if it is gone."""
         disk, record, files = self._disk, self._record, self._files
         path = record.path_of(entry.name)

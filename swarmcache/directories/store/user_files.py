@@ -39,7 +39,7 @@ from swarmcache.system.files.disk_calls import (
     unlink_if_there,
 )
 from swarmcache.system.files.read_ahead import Extent, read_ahead
-from swarmcache.system.logic.copy_modes import Account, Attributes, CopyModes, Rights
+from swarmcache.system.logic.copy_modes import Account, CopyAttributes, CopyModes, Rights
 from swarmcache.values.paths import with_ancestors
 
 log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ _NOT_REMOVED = (
     errno.EPERM,
 )
 
-AttributesOf = Callable[[Entry], Attributes]
+AttributesOf = Callable[[Entry], CopyAttributes]
 
 
 class UserFiles:
@@ -222,7 +222,9 @@ class UserFiles:
         """A quick function that gives the attributes of a read-only file for this reader."""
 
         @cache
-        def attributes_of(mode: int, group: int, own_program: bool, executable: bool) -> Attributes:
+        def attributes_of(
+            mode: int, group: int, own_program: bool, executable: bool
+        ) -> CopyAttributes:
             rights = Rights(mode, group, own_program)
             return self.modes.of_file(rights, executable, self.modes.owner_for(rights, reader))
 
@@ -296,7 +298,7 @@ class UserFiles:
 
     @contextmanager
     def new_file(
-        self, entry: Entry, fill: Callable[[int], None], attributes: Attributes
+        self, entry: Entry, fill: Callable[[int], None], attributes: CopyAttributes
     ) -> Iterator[str]:
         """A complete file under a scratch name, for ``rename``. ``fill`` writes its content."""
         with self._scratch() as scratch:

@@ -26,7 +26,7 @@ from swarmcache.system.files.process_scan import FileId
 from swarmcache.system.files.quiet_read import digest_quietly, open_quietly
 from swarmcache.system.files.read_ahead import Extent, read_ahead
 from swarmcache.system.linux import O_PATH
-from swarmcache.system.logic.copy_modes import NO_ID, UNKNOWN, Attributes, CopyModes, Rights
+from swarmcache.system.logic.copy_modes import NO_ID, UNKNOWN, CopyAttributes, CopyModes, Rights
 from swarmcache.values.ids import Digest, VersionId
 
 # Counted against ``max_usage`` for each copy: the file, its manifest and one directory.
@@ -105,7 +105,7 @@ class ObjectFiles:
             with disk_errors("change the times of a replica"):
                 os.utime(object_name(version_id), ns=times_ns, dir_fd=self.fd)
 
-    def attributes_for(self, version: FileVersion) -> Attributes:
+    def attributes_for(self, version: FileVersion) -> CopyAttributes:
         """The mode, group and owner of a version's replica."""
         rights = Rights(version.mode, version.group)
         return self.modes.of_file(rights, version.executable, version.sole_reader)

@@ -45,7 +45,7 @@ from swarmcache.system.files.disk_calls import (
 from swarmcache.system.files.in_use import may_be_written
 from swarmcache.system.files.sparse import SparseWriter
 from swarmcache.system.files.write_watch import WriteWatch
-from swarmcache.system.logic.copy_modes import Attributes
+from swarmcache.system.logic.copy_modes import CopyAttributes
 from swarmcache.values.ids import VersionId
 
 
@@ -236,7 +236,7 @@ class Repairs:
                 open(fd, "wb", closefd=False) as target,
             ):
                 shutil.copyfileobj(source, target)
-            set_attributes(fd, Attributes(stat.S_IMODE(old.st_mode), old.st_gid, old.st_uid))
+            set_attributes(fd, CopyAttributes(stat.S_IMODE(old.st_mode), old.st_gid, old.st_uid))
 
             with store.lock:
                 if (replica := self._replica_of(repair)) is None:

@@ -12,7 +12,7 @@ from swarmcache.system.files.server_stat import birth_ns
 from swarmcache.system.logic.copy_modes import (
     NO_ID,
     Account,
-    Attributes,
+    CopyAttributes,
     Rights,
     source_mode,
     without_group,
@@ -88,7 +88,7 @@ def birth_of(fd: int) -> int:
     return hash((os.fstat(fd).st_ino, birth_ns(fd)))
 
 
-def set_attributes(fd: int, wanted: Attributes) -> None:
+def set_attributes(fd: int, wanted: CopyAttributes) -> None:
     """Give an open file or directory its attributes. Raises OSError."""
     status, mode = os.fstat(fd), wanted.mode
     if wanted.group not in (NO_ID, status.st_gid):

@@ -65,7 +65,7 @@ class Account(NamedTuple):
 
 
 class _Status(Protocol):
-    """The part of a file's status that ``Attributes`` describes."""
+    """The part of a file's status that ``CopyAttributes`` describes."""
 
     @property
     def st_mode(self) -> int: ...
@@ -75,7 +75,7 @@ class _Status(Protocol):
     def st_gid(self) -> int: ...
 
 
-class Attributes(NamedTuple):
+class CopyAttributes(NamedTuple):
     """What a copy gets. Without an ``owner``, a new one is the daemon's."""
 
     mode: int
@@ -149,22 +149,24 @@ class CopyModes:
         """The user who must own a file to use it; ``NO_ID`` if it can stay the daemon's."""
         return NO_ID if rights.admit(reader.groups) else self._as_owner(reader)
 
-    def of_file(self, rights: Rights, executable: bool | None, owner: int = NO_ID) -> Attributes:
+    def of_file(
+        self, rights: Rights, executable: bool | None, owner: int = NO_ID
+    ) -> CopyAttributes:
         """The attributes of a cached file. ``owner``: see ``owner_for``."""
         mode, group, _ = self._like(_of_file(rights, executable))
-        return Attributes(mode if self.editable else mode & ~_WRITE_BY_ALL, group, owner)
+        return CopyAttributes(mode if self.editable else mode & ~_WRITE_BY_ALL, group, owner)
 
-    def of_writable_file(self, rights: Rights, executable: bool, reader: Account) -> Attributes:
+    def of_writable_file(self, rights: Rights, executable: bool, reader: Account) -> CopyAttributes:
         """The attributes of a file that its one reader may write, whatever its original allows."""
         mode, group, _ = self._like(_of_file(rights, executable))
-        return Attributes(mode | stat.S_IWUSR, group, self._as_owner(reader))
+        return CopyAttributes(mode | stat.S_IWUSR, group, self._as_owner(reader))
 
-    def of_directory(self, rights: Rights, reader: Account) -> Attributes:
+    def of_directory(self, rights: Rights, reader: Account) -> CopyAttributes:
         """The attributes of a directory. Its reader owns it, and can add files."""
         mode, group, _ = self._like(rights)
         if not reader.can_set(group):  # new files would get a group that their owner is not in
             mode &= ~stat.S_ISGID
-        return Attributes(mode | stat.S_IRWXU, group, self._as_owner(reader))
+        return CopyAttributes(mode | stat.S_IRWXU, group, self._as_owner(reader))
 
     def may_be_of_copy(self, st_mode: int, executable: bool) -> bool:
         """Whether a regular file with this mode may be a copy, if only by an earlier release."""
@@ -174,10 +176,10 @@ class CopyModes:
         owners = stat.S_IRUSR | (stat.S_IXUSR if executable else 0)
         return not mode & forbidden and mode & (stat.S_IRUSR | stat.S_IXUSR) == owners
 
-    def _like(self, rights: Rights) -> Attributes:
+    def _like(self, rights: Rights) -> CopyAttributes:
         if self.daemon.can_set(rights.group):
-            return Attributes(rights.mode, rights.group)
-        return Attributes(without_group(rights.mode))
+            return CopyAttributes(rights.mode, rights.group)
+        return CopyAttributes(without_group(rights.mode))
 
     def _as_owner(self, reader: Account) -> int:
         """Only root can give a file away."""

@@ -36,13 +36,13 @@ from swarmcache.directories.views.daemon.view import View
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.system.files.attributes import set_attributes
 from swarmcache.system.files.disk_calls import clone, write_all
-from swarmcache.system.logic.copy_modes import Account, Attributes, Rights, source_mode
+from swarmcache.system.logic.copy_modes import Account, CopyAttributes, Rights, source_mode
 from swarmcache.values.blocks import in_blocks
 from swarmcache.values.ids import VersionId
 from swarmcache.values.locations import ASIDE_PREFIX, LINK_MTIME_NS
 from swarmcache.values.paths import parent_of, with_ancestors
 
-_READABLE = Attributes(0o444)
+_READABLE = CopyAttributes(0o444)
 
 _COPY_STEP_BYTES = 64 << 20
 # A file has too many names (65,000 on ext4), or is immutable or protected from links.
@@ -286,7 +286,7 @@ class Merge:
             fd = self._files.directory(self._new.get(path) or self._view.top + path)
             with suppress(PermissionError):  # only root can change the user's directories
                 mode = stat.S_IMODE(status.st_mode) | stat.S_IRWXU
-                set_attributes(fd, Attributes(mode, status.st_gid))
+                set_attributes(fd, CopyAttributes(mode, status.st_gid))
                 os.utime(fd, ns=(status.st_atime_ns, status.st_mtime_ns))
 
         for path in self._tops_of_new():

@@ -8,7 +8,7 @@ import pytest
 from swarmcache.system.logic.copy_modes import (
     NO_ID,
     Account,
-    Attributes,
+    CopyAttributes,
     CopyModes,
     Rights,
     needs_own_version,
@@ -41,29 +41,29 @@ def test_a_file_has_the_mode_and_group_of_its_original(
 ):
     file = (rights(original), bool(original & 0o111))
 
-    assert CopyModes(ANN).of_file(*file) == Attributes(shared, TEAM)
-    assert CopyModes(ANN, editable=True).of_file(*file) == Attributes(editable, TEAM)
-    assert CopyModes(BEN, editable=True).of_file(*file) == Attributes(in_another_group)
+    assert CopyModes(ANN).of_file(*file) == CopyAttributes(shared, TEAM)
+    assert CopyModes(ANN, editable=True).of_file(*file) == CopyAttributes(editable, TEAM)
+    assert CopyModes(BEN, editable=True).of_file(*file) == CopyAttributes(in_another_group)
 
 
 def test_a_scan_without_modes_gives_readable_copies():
-    assert CopyModes(ROOT).of_file(Rights(), executable=False) == Attributes(0o444)
+    assert CopyModes(ROOT).of_file(Rights(), executable=False) == CopyAttributes(0o444)
     assert CopyModes(ROOT).owner_for(Rights(), BEN) == NO_ID
 
 
 def test_a_writable_file_belongs_to_its_reader():
     found = CopyModes(ROOT).of_writable_file(rights(0o440), False, ANN)
 
-    assert found == Attributes(0o640, TEAM, ANN.uid)
+    assert found == CopyAttributes(0o640, TEAM, ANN.uid)
 
 
 @pytest.mark.parametrize(
     ("daemon", "reader", "expected"),
     [
-        (ANN, ANN, Attributes(0o2775, TEAM)),
-        (BEN, BEN, Attributes(0o755)),
-        (ROOT, ANN, Attributes(0o2775, TEAM, ANN.uid)),
-        (ROOT, BEN, Attributes(0o775, TEAM, BEN.uid)),
+        (ANN, ANN, CopyAttributes(0o2775, TEAM)),
+        (BEN, BEN, CopyAttributes(0o755)),
+        (ROOT, ANN, CopyAttributes(0o2775, TEAM, ANN.uid)),
+        (ROOT, BEN, CopyAttributes(0o775, TEAM, BEN.uid)),
     ],
 )
 def test_a_directory_is_setgid_only_for_a_member_of_its_group(daemon, reader, expected):
