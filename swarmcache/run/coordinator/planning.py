@@ -87,8 +87,17 @@ def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
         working_directory=working_directory(),
         bucket_environ=list(for_buckets.items()) if has_urls else None,
         encryption=_encryption(options, configured, is_alone=is_alone),
+        has_reader=_has_reader(),
     )
     return plan, launchers if needed else []
+
+
+def _has_reader() -> bool:
+    """Whether what the job writes to stderr can be read."""
+    try:
+        return not os.path.samestat(os.fstat(2), os.stat(os.devnull))
+    except OSError:
+        return False
 
 
 def _encryption(options: Options, configured: Encryption | None, *, is_alone: bool) -> Encryption:

@@ -169,7 +169,7 @@ class Plan(Message):
     many swarms share that memory. ``meeting_root``: the directory of the meeting places, if
     ``--share`` is in effect. ``working_directory``: that of the coordinator, if it exists.
     ``bucket_environ``: for a job with URLs, the variables that reach their buckets. They may hold
-    keys, so only the fetcher gets them.
+    keys, so only the fetcher gets them. ``has_reader``: the job's stderr is not /dev/null.
     """
 
     name: str
@@ -186,6 +186,7 @@ class Plan(Message):
     bucket_environ: list[tuple[bytes, bytes]] | None = None
     only_observes: bool = False  # the job needs nothing else from its one agent
     encryption: Encryption = "require"  # of the job's own daemons
+    has_reader: bool = True
 
     @property
     def stays(self) -> bool:

@@ -7,7 +7,8 @@ cache it stays in the user's directory, where that daemon lists and removes it. 
     BASE/swarmcache-killed-JOB        beside the cache
     /var/tmp/swarmcache-killed-JOB    a link to that, by which a job with another BASE finds it
 
-Invariant: these files expire only after a job has named them to their user.
+Invariant: these files expire only after a job has named them to their user. A job whose stderr
+is /dev/null, as that of a clean-up job may be, names none.
 """
 
 from __future__ import annotations

@@ -30,17 +30,26 @@ _SEIZED_SUFFIX = ".killed"
 
 
 def remove_in_background(
-    parents: Sequence[Path], swarm: str, is_needed: IsNeeded, stack: ExitStack
+    parents: Sequence[Path],
+    swarm: str,
+    is_needed: IsNeeded,
+    stack: ExitStack,
+    *,
+    announces: bool = True,
 ) -> None:
     """Free the leftovers' names now, and remove them in a child that ``stack`` waits for.
 
     That can take minutes, for which the job must not wait. Without a child, they stay for the next.
-    The child also names the files of killed jobs, and removes the expired ones.
+    The child also removes the expired files of killed jobs, and if it ``announces``, names others.
     """
+
+    def announce() -> None:
+        if announces:
+            killed_files.announce(killed_files.beside_caches(parents))
 
     def clean_up(seized: Sequence[Path]) -> None:
         pulse = clean_up_pulse()
-        remove(seized, pulse, lambda: killed_files.announce(killed_files.beside_caches(parents)))
+        remove(seized, pulse, announce)
         killed_files.remove_expired(killed_files.beside_caches(parents), pulse)
 
     with ExitStack() as locks, suppress(OSError):

@@ -68,8 +68,9 @@ class Node:
         command = [*self._isolated, *words]
         return subprocess.run(command, env=self.environ | variables, check=False, **options)
 
-    def run(self, *words, **variables):
-        done = self.call(*self._run, *words, **variables)
+    def run(self, *words, silent=False, **variables):
+        redirection = ["sh", "-c", 'exec "$@" 2>/dev/null', "sh"] if silent else []
+        done = self.call(*redirection, *self._run, *words, **variables)
         assert done.returncode == 0, done.stderr
         return done
 
@@ -80,8 +81,11 @@ class Node:
 
     def written_in(self, top):
         case = Path(f"{top}{self.directory}/case")
-        files = (path for path in top.rglob("*") if path.is_file())
-        return {str(path.relative_to(case)): path.read_text() for path in files}
+        return {str(path.relative_to(case)): path.read_text() for path in results_in(top)}
+
+
+def results_in(top):
+    return [it for it in top.rglob("*") if it.is_file() and it != top / os.fsdecode(TOLD_MARK)]
 
 
 @pytest.fixture
@@ -115,6 +119,16 @@ def test_the_next_job_says_once_where_the_files_are_and_rm_removes_them(here, ne
     assert (here.call(SWARMCACHE, "rm", top).returncode, top.exists()) == (0, False)
 
 
+@with_caches("new", "permanent")
+def test_a_job_without_output_leaves_the_message_to_the_next(here):
+    here.kill_after(WRITE)
+
+    here.run("true", silent=True)
+
+    (top,) = here.named_in(here.run("true").stderr)
+    assert here.written_in(top) == WRITTEN
+
+
 @with_caches("new", "kept", "permanent")
 def test_a_killed_job_that_only_read_leaves_nothing(here):
     here.kill_after("cat $C/log >/dev/null; mkdir $C/__pycache__; touch $C/__pycache__/a $C/a.lock")
@@ -130,7 +144,7 @@ def test_of_an_unpacked_archive_only_the_results_stay(here):
 
     (top,) = here.named_in(here.run("true").stderr)
 
-    assert [path.read_text() for path in top.rglob("*") if path.is_file()] == ["9\n"]
+    assert [path.read_text() for path in results_in(top)] == ["9\n"]
 
 
 @with_caches("new")
