@@ -59,8 +59,8 @@ RECEIVE_BYTES = 1 << 20
 ERROR_CHARACTERS_MAX = 512  # it may go to the tracker
 
 INBOX_BYTES = PACKS_IN_FLIGHT * READ_MAX_BYTES
-# So many free places keep their pages, and one more for each file worker. The others give theirs
-# up, so that a request which waits for the disk has little memory here.
+# The number of free places in an ``Inbox`` that keep their memory pages, plus one for each file
+# worker. The others release theirs, so that a request which waits for the disk uses little memory.
 WARM_MAX = 1
 
 
@@ -68,7 +68,7 @@ WARM_MAX = 1
 class _Pending:
     """A task that awaits its reply.
 
-    ``segment``: the encoded segment if the task is a ``ReadPack``, whose end ``Grants`` decides.
+    ``segment``: the encoded segment if the task is a ``ReadPack``, which only ``Grants`` ends.
     ``place``: that of its pack in the inbox. Without a reply it stays taken until ``close``.
     ``receivers``: limits how many such replies are received at once.
     """
@@ -92,8 +92,8 @@ class ClientChannel:
     Call ``open``, run ``serve`` beside the request, and ``close`` in the end.
 
     The request sets ``threads``, the number of threads for the client's tasks, and ``progress``,
-    which makes each tick. It may set ``further_threads`` for the packs that this node reads alone;
-    a crowd gets none, since a bucket throttles many requests. When the client reports further steps
+    which makes each tick. It may set ``further_threads``, which apply only to downloads without
+    partners, since a bucket throttles many nodes' requests. When the client reports further steps
     of work, ``advanced_s`` is set and ``on_advance`` is called.
     """
 
@@ -327,10 +327,10 @@ async def _result(pending: _Pending) -> tuple[Reply, memoryview]:
 
 
 class Inbox:
-    """Memory that the daemon shares with the client of a session, for the packs that this reads.
+    """Shared memory in which the client of a session passes the packs that it reads to the daemon.
 
-    It has one place for each read in flight. The client can write there at any time, so the daemon
-    never maps it, and copies a pack out before it hashes it. The constructor raises OSError.
+    It has one ``Place`` for each read in flight. The client can write there at any time, so the
+    daemon never maps it, and copies a pack out before it hashes it. The constructor raises OSError.
 
     The descriptor is closed with the last reference, since a thread may outlive its session.
     ``warm``, ``cold``: the offsets of the free places with pages, and of those without.
@@ -350,7 +350,7 @@ class Inbox:
 
 
 class Place:
-    """The place of one read. It is free again when its last reference has gone."""
+    """The region of an ``Inbox`` for one read. It is free again when its last reference goes."""
 
     def __init__(self, inbox: Inbox, offset: int) -> None:
         self._inbox = inbox

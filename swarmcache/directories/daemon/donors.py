@@ -1,7 +1,8 @@
 """Both ends of the ``donor`` RPC, in which a node asks another for files of a user's directory.
 
-``logic/subpacks.py`` has the terms. The donor announces each subpack that it offers, so
-the bytes then travel like those of any pack, and come from the file server if the donor fails.
+The other node, the *donor*, offers the wanted files that it has as a *subpack*: a pack of only some
+files of a segment (``logic/subpacks.py``). It announces each subpack to the tracker, so the bytes
+then travel like those of any pack, and come from the file server if the donor fails.
 """
 
 from __future__ import annotations
@@ -49,12 +50,13 @@ from swarmcache.values.paths import with_ancestors
 log = logging.getLogger(__name__)
 
 PAGE_MAX_BYTES = MESSAGE_MAX_BYTES // 2
-# Donors get this long to connect, and as long again as a file server might take for the files.
+# A donor must connect within this time, plus the estimated time to read the files from the server.
 CONNECT_S = 2.0
 SERVER_BYTES_PER_S = 50e6
 SERVER_FILES_PER_S = 1000
 FAILED_KEPT_S = 60.0  # a donor that has failed is not asked again for so long
-ANCESTORS_MAX = LOCATED_NODES_MAX // DONORS_MAX - DONORS_MAX  # so that the tracker names enough
+# The tracker divides ``LOCATED_NODES_MAX`` among the ids of a query, and each needs ``DONORS_MAX``.
+ANCESTORS_MAX = LOCATED_NODES_MAX // DONORS_MAX - DONORS_MAX
 # The nodes of a job ask for the same files within moments, and get the same answer.
 ANSWER_KEPT_S = 5.0
 
@@ -104,7 +106,7 @@ class Donors:
         return list(dict.fromkeys(usable))[:DONORS_MAX]
 
     async def responding(self, nodes: Sequence[str], wanted: Sequence[Segment]) -> list[str]:
-        """Those nodes that accept a connection in a time that these packs are worth.
+        """The nodes that accept a connection in time. Larger ``wanted`` packs allow more time.
 
         They are tried side by side, so that several stopped ones cost no more than one.
         """
@@ -136,7 +138,7 @@ class Donors:
     async def ask(
         self, node: str, source: DirectorySource, wanted: Mapping[int, Segment]
     ) -> dict[int, int]:
-        """For each wanted pack, the mask of the files that a node offers until it fails."""
+        """By wanted pack, the bit mask of the files that a node offers; partial if it fails."""
         masks: dict[int, int] = {}
         stall_s = self._context.config.get.stall_s
         with self._noting_failure(node):
@@ -246,7 +248,8 @@ def _digests_of(
 ) -> Digests:
     """The digests of the wanted files that are at their paths on this disk.
 
-    Lists and subdirectories count only if nothing is left then; see ``Division.of``.
+    Copies of selections and subdirectories count only if all wanted files are then found.
+    Otherwise nodes would lack different files, and share no torrent; see ``Division.of``.
     """
     digests: Digests = {}
     records = [cached.record for cached in copies]
@@ -263,7 +266,7 @@ def _digests_of(
         if state.is_version_of(source):
             of_versions = dict(digests)
 
-    # An update has begun meanwhile, and removed the snapshot's file. It has that in memory.
+    # Retry if an update has begun meanwhile: it moves the old snapshot from the disk to memory.
     if any(cached.record is not record for cached, record in zip(copies, records, strict=True)):
         return _digests_of(disk, copies, source, wanted)
     return digests if len(digests) == len(wanted) else of_versions

@@ -28,13 +28,18 @@ from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.values.ids import NO_DIGEST, Digest, DirectoryId
 from swarmcache.values.paths import is_within, with_ancestors
 
-# Beyond this many paths, the oldest time counts for all paths, which only costs further scans.
+# ``note_current`` remembers this many paths. The time of a dropped one then applies to all paths,
+# which only costs further scans.
 CURRENT_PATHS_MAX = 16384
 _SOME_DIRECTORY = Entry(b"", Kind.DIRECTORY)
 
 
 class Winner(Enum):
-    """Which request has seen the latest state of a path, as far as one scan can tell."""
+    """Which request has seen the latest state of a path, as far as one scan can tell.
+
+    Only ``THIS`` allows a change. Otherwise the request scans again, except that after ``LATER`` it
+    just skips a removal.
+    """
 
     THIS = "this scan is the latest, or agrees with the later ones"
     LATER = "a scan that began later has seen another state"
@@ -43,7 +48,7 @@ class Winner(Enum):
 
 @dataclass(frozen=True, eq=False)
 class ScanResult:
-    """What one scan saw below ``root``, and between which times.
+    """What one scan saw below ``root``, and between which times of ``time.monotonic``.
 
     ``whole``: the scan listed everything, so a name that it lacks did not exist. ``digest``
     identifies its snapshot, and ``entry`` looks up a relative name in that.
@@ -210,7 +215,8 @@ def _agree(ours: ScanResult, theirs: ScanResult, path: bytes) -> bool:
         return True  # a link to the source is always current
     if _comparable(our_state, path) == _comparable(their_state, path):
         return True
-    # A link that leaves one directory is a copy of its target there, but a link in a parent.
+    # A link that leads out of a scan's root is recorded as its target, with the real path in
+    # ``source``. The scan of a parent directory may record the same entry as a link.
     for copied, link, parent in ((our_state, their_state, theirs), (their_state, our_state, ours)):
         if copied is not None and copied.source and (link is None or link.kind is Kind.SYMLINK):
             return _comparable(parent.state(copied.source), path) == _comparable(copied, path)

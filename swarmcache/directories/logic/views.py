@@ -1,11 +1,11 @@
-"""Decides what a request does to one name in a job's view (``values/views.py``).
+"""Decides what a request does to one name in a view, a job's private directory in the cache.
 
 Example: ``run --data`` has put ``a`` and ``b`` into a job's view. The job edits ``a``, both files
 change at the source, and the job requests the directory again. Then ``b`` is replaced. The edited
 ``a`` stays, and is reported as a conflict.
 
 This is a three-way merge. Its base is the entry that the daemon has put into the view (``Given``),
-and its two sides are the entry that is there now and that of the shared copy.
+and its two sides are the entry that is there now and that of the copy which the user's jobs share.
 
 Invariant: what the job has written is never replaced or removed.
 """
@@ -59,17 +59,18 @@ class Step(Enum):
 
     KEEP = auto()
     FOLLOW = auto()  # make it like the shared copy, which may mean to remove it
-    CONFLICT = auto()  # keep the job's change, although it hides a newer original, or removes one
+    CONFLICT = auto()  # keep the job's edit of a changed original, or its removal of an entry
 
 
 def step_for(given: Given | None, found: EntryVersion | None, shared: EntryVersion | None) -> Step:
-    """The step for one name. None stands for an entry that does not exist."""
+    """The step for one name. ``found``: what the view has now. None stands for no entry."""
     was_in_view = given.in_view if given else None
     was_shared = given.shared if given else None
     if found == was_in_view:
         return Step.KEEP if shared == was_shared else Step.FOLLOW
 
-    # The daemon also gives a shared file a new inode if this job has edited it in place.
+    # The job has changed it. Ignore the shared file's inode: an edit through the hard link makes
+    # the daemon restore that file, with a new inode.
     if _version(shared) == _version(was_shared):
         return Step.CONFLICT if found is None else Step.KEEP
     if found is None:

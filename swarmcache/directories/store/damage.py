@@ -1,11 +1,11 @@
-"""Takes a damaged small file from every copy that has it.
+"""Invalidates the segments that have a corrupt small file, in every copy that shares the file.
 
 Example: ``verify /data`` finds ``train/x`` corrupt. A request for ``/data/train`` must not keep it.
 
 Overlapping copies share their files, and users' copies have links to those of site copies. A build
 keeps a file unread if any of them lists it as intact, so all must learn what one has found.
 
-Invariant: after ``spread``, no state of any copy lists a file as intact that was found corrupt.
+Invariant: after ``spread``, no record, current or superseded, lists a corrupt file as intact.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from swarmcache.engine.wire.snapshot import packed_among
 
 
 class Damage:
-    """The files of one copy that lack their digests. For one thread. Raises LocalError."""
+    """The files of one copy that do not match their digests. For one thread. Raises LocalError."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class Damage:
         changed: Mapping[bytes, os.stat_result],
         corrupt: Collection[bytes],
     ) -> None:
-        """``changed``: their statuses by path. ``corrupt``: those that no request has replaced."""
+        """``changed``: their statuses by path. ``corrupt``: those not due to a later request."""
         self._disk, self._cached, self._changed = disk, cached, changed
         self._corrupt = {changed[path].st_ino for path in corrupt}  # by inode
         # The sizes of those that a copy may have under another name.
@@ -42,7 +42,7 @@ class Damage:
     def spread(self) -> set[bytes]:
         """Invalidate each segment that has one of the corrupt files, and return their paths.
 
-        A replaced file is among them if the copy that has replaced it finds it corrupt.
+        That includes a file which another copy has replaced, if it fails that copy's digest too.
         """
         self._tell_builds()
         for other in self._sharers():
@@ -109,7 +109,7 @@ class Damage:
     def _has_corrupt_file(
         self, record: Record, listing: Listing, index: int, files: UserFiles
     ) -> bool:
-        """Whether a segment has a corrupt file, or one that differs although it is untouched."""
+        """Whether a segment has a corrupt file. Also notes those that differ without any write."""
         check = CopyCheck(self._disk, record, listing, files)
         paths = [record.path_of(entry.name) for entry in check.changed_files(index)]
         statuses = {path: status for path in paths if (status := files.status(path))}

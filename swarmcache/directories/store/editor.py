@@ -52,8 +52,8 @@ class TreeEditor:
     def __init__(self, replicas: ReplicaStore) -> None:
         self.links = UserLinks(replicas)
         self.swap_paths = SwapPaths()
-        # In the cache of ``run``, rescued entries stay until their job has saved them. Otherwise
-        # they belong to the copy in which they were.
+        # Whether this is a job's own daemon. There, rescued entries stay until the job has saved
+        # them. Otherwise they belong to the copy in which they were.
         self.is_for_run = False
         self.on_replica_replaced: Callable[[User, bytes], None] = lambda user, path: None
         self._replicas = replicas
@@ -129,7 +129,7 @@ class TreeEditor:
 
     @contextmanager
     def changing_links(self, files: UserFiles, path: bytes) -> Iterator[None]:
-        """Let the block add or remove a further name of the file at a path, even of a replica."""
+        """Let the block add or remove a hard link to the file at a path, even to a replica."""
         with self._replicas.lock, ExitStack() as stack:
             if version_id := self.linked_replica(files, path):
                 stack.enter_context(self.links.restamping(version_id))
@@ -137,18 +137,18 @@ class TreeEditor:
 
     @contextmanager
     def _removing_extra_links(self, files: UserFiles, paths: Iterable[bytes]) -> Iterator[None]:
-        """Let the block replace or remove paths that may be further names of replicas."""
+        """Let the block replace or remove paths that may be further hard links to replicas."""
         found = {self.extra_link_at(files.user, path, files.status(path)) for path in paths}
         with self._replicas.lock, self.links.restamping_all(sorted(filter(None, found))):
             yield
 
     def remove_extra_link(self, files: UserFiles, path: bytes) -> None:
-        """Remove the file at a path if it is a further name of a replica."""
+        """Remove the file at a path if it is a further hard link to a replica."""
         if self.extra_link_at(files.user, path, files.status(path)):
             self._discard(files, path)
 
     def _rescue(self, files: UserFiles, path: bytes) -> None:
-        """Give an entry that is about to go a further name, if it is a job's."""
+        """Rescue an entry that is about to be replaced or removed, if it is a job's."""
         is_wanted = self.is_for_run or self._copies.covering(files.user, path)
         if is_wanted and self.is_of_job(files, path, files.status(path)):
             self.keep_for_job(files, path)
@@ -183,8 +183,8 @@ class TreeEditor:
     ) -> None:
         """Rescue a small file that has the size and mtime of an entry, but not its ``content``.
 
-        A job that can write the file may have restored the mtime. From before the boot, it is a
-        file whose data a crash has lost. A replica is checked by its own digests.
+        A job that can write the file may have restored the mtime. This skips a file last changed
+        before the boot, whose data a crash has lost, and a replica, which has its own digests.
         """
         status = files.status(path)
         if status is None or not stat.S_ISREG(status.st_mode):
@@ -214,7 +214,7 @@ class TreeEditor:
     ) -> tuple[dict[int, str], dict[int, LocalError]]:
         """Link a replica for these users; returns the paths and the errors, each by uid.
 
-        With ``seen``, it also corrects the replica's attributes.
+        With ``seen``, the source as just examined, it also corrects the replica's attributes.
         """
         paths: dict[int, str] = {}
         failed: dict[int, LocalError] = {}
@@ -230,7 +230,10 @@ class TreeEditor:
         return paths, failed
 
     def _correct_attributes(self, replica: Replica, version: FileVersion) -> None:
-        """Its owner can change a replica. So the others lose their links before it gets one."""
+        """Give a replica the attributes for its source.
+
+        An owner can write to it, so other users lose their links before ``sole_reader`` owns it.
+        """
         index, tree = self._replicas.index, self._replicas.tree
         if self._replicas.objects.owner(replica.version_id) not in (NO_ID, version.sole_reader):
             return
@@ -262,7 +265,7 @@ class TreeEditor:
         return shown
 
     def _release(self, files: UserFiles, replica: Replica) -> list[int]:
-        """Rescue what a link to a replica may replace, and return its inode; none if it stays."""
+        """The inode at a replica's path, if a link may replace it. Rescues a job's entry first."""
         status = files.status(replica.path)
         if status is None or Stamp.of(status).inode == replica.stamp.inode:
             return []
@@ -343,7 +346,7 @@ class TreeEditor:
     def _note_replaced(
         self, version_id: VersionId, former: os.stat_result, new: os.stat_result | None
     ) -> None:
-        """Correct the mark of a replica if a file of a directory has taken its path."""
+        """Update a replica's outdated mark after a file of a directory has taken its path."""
         if new is None or not stat.S_ISREG(new.st_mode):
             return
         outdated = self._replicas.index.outdated

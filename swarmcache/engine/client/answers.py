@@ -1,6 +1,6 @@
 """What a caller of ``get`` receives: progress reports, and an answer for each path.
 
-Imported on every cache hit: see ``local_socket.py``.
+Imported on every cache hit, so its own imports must be fast: see ``local_socket.py``.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Answer(str):
     reason: str
     reason_code: str
     size_bytes: int
-    source_bytes: int  # for ``run``: the size of what it is made from, unless it is a plain copy
+    source_bytes: int  # for ``run``: the size of an archive, or an environment's parts; else 0
     from_peers_bytes: int
     from_file_server_bytes: int
 
@@ -162,8 +162,8 @@ class NoCopy(Answer):
 class NewCopy(Answer):
     """The answer for a file whose copy was replaced, fetched or linked for the user in this call.
 
-    ``real_path``, ``changed_ns``: the path and ctime of its source. ``in_selection``: the daemon
-    does not tell whether it ``replaced`` a copy.
+    It makes ``SiblingCheck`` look for outdated copies beside it. ``real_path``, ``changed_ns``: the
+    path and ctime of its source. ``in_selection``: from a selection, so ``replaced`` is unknown.
     """
 
     __slots__ = ("changed_ns", "in_selection", "real_path")
@@ -189,7 +189,7 @@ class Progress:
     ``index``: its position among the files of the call. ``joined``: the daemon was already fetching
     it for another request. ``waiting_for_slot``: what ``waiting_for`` describes is a file server's
     queue. ``disk_work_done``: not 0 if it describes work on the cache disk; the number changes
-    whenever that advances.
+    whenever that advances. ``recovered_bytes``: already on the disk, as from an earlier attempt.
     """
 
     __slots__ = (
@@ -255,13 +255,13 @@ class DirectoryAnswer(Answer):
     )
 
     file_count: int
-    new_elsewhere: list[Answer]  # see ``Agent``
+    new_elsewhere: list[Answer]  # new copies of large files outside it, to which its links lead
     originals: list[tuple[bytes, str]]
     snapshot: bytes  # empty unless it was requested
     left_out_bytes: int  # because of a quota
     scan_s: float  # how long the request waited for its snapshot
     scanned_s: float  # when the scan of the copy began, by ``time.monotonic``
-    relies_on_site_list: bool  # see ``Done``
+    relies_on_site_list: bool  # ``site.max_stale`` has allowed an earlier scan
 
     def at(self, path: bytes) -> DirectoryAnswer:
         other = DirectoryAnswer(b"", path)

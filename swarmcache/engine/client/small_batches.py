@@ -1,8 +1,9 @@
 """The queue in which simultaneous ``aio`` calls for small files form batches.
 
 Tasks A and B of an event loop call ``get("a")`` and ``get("b")`` at the same time. The queue sends
-both in one lookup, in which a file costs a tenth as much as in a request of its own. The lookup
-begins after both calls, so each source is checked during its call.
+both in one *lookup*: a request for many files, which also downloads the misses. There a file costs
+a tenth as much as in a request of its own. The lookup begins after both calls, so each source is
+checked during its call.
 
 A batch is only an optimisation. If it has no copy of "b", B requests that file alone, and this
 request explains any failure. The daemon replies to a batch as a whole, so if "b" is slow to
@@ -41,14 +42,14 @@ if TYPE_CHECKING:  # ``iter_files`` imports this module, and needs no asyncio
 
 # The longest that a file waits for the others, unless it is downloaded together with them.
 PATIENCE_S = 1.0
-# A read that hangs delays such files by ``HUNG_S`` (``logic/node/leases.py``). A shorter timeout
-# than this might pass because of another caller's file.
+# A call with a shorter timeout joins no batch, since another caller's file might use it up: a hung
+# read delays the files that are downloaded with it by ``HUNG_S`` (``logic/node/leases.py``).
 TIMEOUT_MIN_S = 30.0
 # A caller with a timeout gives a batch this share of it, and keeps the rest for its own request.
 TIMEOUT_SHARE = 0.5
 FILE_MAX_BYTES = 4 << 20  # a larger file takes longer to copy than its own request does
-# In the running batches, as in one ``get_many``. A batch counts for ``PATIENCE_S`` at most, since
-# it may wait hours for a slot, and the calls behind it may be hits.
+# The most files in all running batches, as in one ``get_many``. A batch counts for ``PATIENCE_S``
+# at most, since it may wait hours for a slot, and the calls behind it may be hits.
 OPEN_FILES_MAX = LOOK_UPS_MAX * LOOK_UP_FILES
 THREADS_MAX = 32  # one for each batch of the process, including those that hang
 
@@ -62,7 +63,7 @@ def has_time_for_batch(timeout_s: float | None) -> bool:
 
 
 class BatchQueue:
-    """The calls of one event loop. ``on_idle`` is called when a new one need not wait."""
+    """The calls of one event loop for one mount. Calls ``on_idle`` when it may be discarded."""
 
     def __init__(
         self, connections: Connections, loop: AbstractEventLoop, on_idle: Callable[[], object]
@@ -172,7 +173,7 @@ class _Batch:
         _threads.discard(self)
 
     def _fetch(self) -> None:
-        # The check skips the sidecar files that its request names, since those are fetched anyway.
+        # ``SiblingCheck`` renews outdated sidecar files, except those that its request names.
         # Here each has another caller, who may be cancelled first, so this request names none.
         siblings = SiblingCheck(Request(self._queue.connections, []))
         self._look_ups = look_ups = _LookUps(self._queue.connections, self._names)
