@@ -70,6 +70,7 @@ from swarmcache.membership.logic.sharing import VACANT, Term
 from swarmcache.membership.meeting_place import MeetingPlace
 from swarmcache.membership.rejection_file import RejectionFile
 from swarmcache.run.logic import protocol as run
+from swarmcache.run.workspace import killed_files
 from swarmcache.values.locations import jobs_of, private_secret_dir
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.protocol_numbers import LOCAL_PROTOCOL, NETWORK_PROTOCOL
@@ -143,6 +144,17 @@ def tidy(cache):
     cache.end_jobs(cache.claiming_jobs())
     cache.disks.all[0].flush()
     list(remove_dangling_aliases(cache.trees.disks()))
+
+
+def tell_of_killed(directory):
+    """What a job stores when it names a killed job's directory to its user."""
+    with mock.patch.object(killed_files, "send_problem"):
+        killed_files.announce([bytes(directory)])
+
+
+def expire_killed(cache, until_s):
+    """Remove the killed jobs' directories that were named before this time."""
+    cache.disks.all[0].views.remove_told(until_s)
 
 
 def given_entries(view):

@@ -35,3 +35,4 @@ release_since_0_13 = _each_release_since("0.13.0")  # buckets
 release_since_0_14 = _each_release_since("0.14.0")  # selections of a prefix, and tenants
 release_until_0_14 = _each_release(until("0.14.0")[1:])  # their archives are unpacked again
 release_since_0_15 = _each_release(after("0.14.0"))  # modes, orders, digests, claims and owners
+release_since_0_16 = _each_release(after("0.15.0"))  # the files of killed jobs

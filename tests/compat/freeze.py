@@ -65,6 +65,8 @@ def main():
         documents["private_secret"] = stored.write_private_secret(cluster.directory / "private")
         documents["bucket_owners"] = buckets.write_owners(cluster.directory / "home")
         documents["view"] = jobs.write_view(cluster.directory / "view", target / "view.tar.gz")
+        killed = cluster.directory / "killed"
+        jobs.write_killed(killed, target / "view.tar.gz", target / "killed.tar.gz")
         documents["meeting_place"] = jobs.meet(cluster.directory / "job")
         documents["job_directories"] = jobs.directories(cluster.directory / "node")
         documents["hub_cache"] = jobs.write_hub_cache(cluster.directory / "hub")

@@ -8,7 +8,7 @@ import tarfile
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.compat import adapter, processes, wire
+from tests.compat import adapter, processes, stored, wire
 from tests.compat.frozen import listing, restore
 from tests.support.inputs import mock_hub
 
@@ -101,6 +101,30 @@ def write_view(base, archive):
         for path in (lock, lock.with_suffix("")):
             tar.add(path, path.name)
         return given_entries(lock.with_suffix(""))
+
+
+def restore_view(archive, root):
+    """Put the tree from ``write_view`` into a new cache, as that of an old job. Returns it."""
+    top = stored.make_users_directory(root)
+    stored.unpack(archive, top)
+    (lock,) = top.glob("*.lock")
+    # The jobs of concurrent tests may name the same directories, which would keep the tree.
+    lock.write_bytes(lock.read_bytes().replace(b".paths", b"-%d.paths" % os.getpid()))
+    os.utime(lock, (1, 1))
+    return lock.with_suffix("")
+
+
+def write_killed(root, view_archive, archive):
+    """Pack what stays of a killed job that has written ``result``, after its user was told."""
+    view = restore_view(view_archive, root)
+    (view / "result").write_text("9")
+    with stored.open_cache(root) as cache:
+        adapter.tidy(cache)
+
+    (kept,) = view.parent.glob("*-killed-*")
+    adapter.tell_of_killed(kept)
+    with tarfile.open(archive, "w:gz") as tar:
+        tar.add(kept, kept.name)
 
 
 def given_entries(view):

@@ -1,6 +1,7 @@
 """What a killed job of a release has left on a node stays while it is needed, and no longer."""
 
 import fcntl
+import math
 import os
 import subprocess
 import sys
@@ -57,18 +58,25 @@ def test_a_kept_cache_is_reserved_for_its_job_and_then_opens_whole(release_since
 
 
 def test_a_jobs_tree_stays_until_the_job_has_released_its_lock(release_since_0_15, root):
-    top = stored.make_users_directory(root)
-    stored.unpack(release_since_0_15 / "view.tar.gz", top)
-    (lock,) = top.glob("*.lock")
-    # The jobs of concurrent tests may name the same directories, which would keep the tree.
-    lock.write_bytes(lock.read_bytes().replace(b".paths", b"-%d.paths" % os.getpid()))
-    os.utime(lock, (1, 1))
-    tree = lock.with_suffix("")
+    tree = jobs.restore_view(release_since_0_15 / "view.tar.gz", root)
 
     with stored.open_cache(root) as cache:
-        with open(lock) as held:
+        with open(tree.with_suffix(".lock")) as held:
             fcntl.flock(held, fcntl.LOCK_SH)
             adapter.tidy(cache)
             assert jobs.given_entries(tree) == load(release_since_0_15, "view") != []
         adapter.tidy(cache)
         assert not tree.exists()
+
+
+def test_what_a_killed_job_has_written_stays_until_it_expires(release_since_0_16, root):
+    top = stored.make_users_directory(root)
+    stored.unpack(release_since_0_16 / "killed.tar.gz", top)
+    (result,) = top.glob("*/result")
+
+    with stored.open_cache(root) as cache:
+        adapter.tidy(cache)
+        adapter.expire_killed(cache, 1)
+        assert result.read_text() == "9"
+        adapter.expire_killed(cache, math.inf)
+        assert not result.parent.exists()
