@@ -55,17 +55,17 @@ def keep_written(
 ) -> bool:
     """Reduce a view to what its job has written, and rename it. Raises OSError.
 
-    Returns False, and removes nothing, if the job has written nothing. ``remove_unwritten`` gets
-    the result of ``roles_in``, and must leave the ledger.
+    Returns False, and renames nothing, if the job has written nothing. ``remove_unwritten`` gets
+    the result of ``roles_in``. It must leave the ledger, without which inputs pass for results.
     """
     roles = {}
     for path, role in roles_in(view_fd, uid):
         on_progress()
         roles[path] = role
+    remove_unwritten(roles)
     if Role.WRITTEN not in roles.values():
         return False
 
-    remove_unwritten(roles)
     rename_view()
     for name, role in roles.items():
         if role is Role.RECORD:

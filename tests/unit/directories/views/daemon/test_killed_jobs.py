@@ -1,6 +1,7 @@
 """The daemon moves aside what a killed job has written, charges it, and lets it expire."""
 
 import errno
+import itertools
 import math
 import os
 from collections import Counter
@@ -72,6 +73,25 @@ def test_a_job_that_only_read_leaves_nothing(open_cache):
     tidy(job)
 
     assert (job.top.exists(), job.kept.exists(), job.charge_bytes()) == (False, False, 0)
+
+
+@pytest.mark.parametrize("removals", range(1, 5))
+def test_a_job_that_only_read_leaves_nothing_if_its_removal_is_interrupted(
+    open_cache, monkeypatch, removals
+):
+    def unlink(*arguments, real=os.unlink, **keywords):
+        real(*arguments, **keywords)
+        if next(count) == removals:
+            raise KeyboardInterrupt
+
+    job, count = killed_job(open_cache()), itertools.count(1)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(os, "unlink", unlink)
+        tidy(job)
+
+    tidy(job)
+
+    assert (job.top.exists(), job.kept.exists()) == (False, False)
 
 
 def test_a_tree_that_appeared_just_before_the_daemon_died_is_no_result(open_cache, monkeypatch):
