@@ -1,8 +1,8 @@
 """Condenses the problems of a job's nodes into a few lines. Pure logic.
 
 Invariant: each kind of problem yields at most one line, however many nodes have it and however
-often. There are at most ``LINES_MAX`` lines and a last one that says so, apart from those that say
-where a job's files are: the user may have no other copy of these.
+often, and there are at most ``LINES_MAX`` lines and a last one that says so. Neither limit drops a
+node's word on where a job's files are: the user may have no other copy of these.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Problems:
     def __init__(self) -> None:
         self._pending: dict[str, dict[str, str]] = {}  # by kind: the text of each node
         self._told: set[str] = set()
-        self._unlimited: set[str] = set()  # the kinds that say where files are
+        self._located: dict[str, set[str]] = {}  # the kinds that say where files are: their nodes
         self._lines = 0  # of the other kinds
 
     @property
@@ -39,17 +39,21 @@ class Problems:
         """
         kind = kind or text.replace(node, "")
         if locates_files:
-            self._unlimited.add(kind)
-        if kind not in self._told and (locates_files or self._lines <= LINES_MAX):
+            nodes = self._located.setdefault(kind, set())
+            is_new = node not in nodes
+            nodes.add(node)
+        else:
+            is_new = kind not in self._told and self._lines <= LINES_MAX
+        if is_new:
             self._pending.setdefault(kind, {}).setdefault(node, text)
 
     def take(self) -> list[str]:
         """A line for each new kind, with the text of the first node."""
         lines = []
         for kind, texts in self._pending.items():
-            if kind not in self._unlimited:
+            if kind not in self._located:
                 self._lines += 1
-            if kind in self._unlimited or self._lines <= LINES_MAX:
+            if kind in self._located or self._lines <= LINES_MAX:
                 lines.append(f"{_listed(texts)}: {texts[min(texts)]}")
             elif self._lines == LINES_MAX + 1:
                 lines.append("there are more problems, which are not shown")

@@ -324,6 +324,9 @@ def test_the_limit_of_lines_never_hides_where_files_are():
         problems.add(node, "saved in /results", locates_files=True)
 
     assert problems.take() == ["node1, node2: saved in /results"]
+    for node in ("node2", "slow"):
+        problems.add(node, "saved in /results", locates_files=True)
+    assert problems.take() == ["slow: saved in /results"]
 
 
 def test_an_exception_in_a_daemon_is_forwarded_once_with_its_cause(capfd):
