@@ -312,11 +312,11 @@ class Search:
                 queue.offered.pop(copy_id, None)
 
     def _used_among(self, copy_ids: list[CopyId], look: ProcessScans) -> list[CopyId]:
-        """Those that a process uses. They count as used now, so the next searches skip them."""
+        """Those that a process or a tree uses. They count as used now, so searches skip them."""
         closed: set[CopyId] = set()
         for batch in batches(as_version_ids(copy_ids), FILES_MAX):
             with self._store.unused(batch) as found:
-                closed |= found
+                closed |= found - self._store.kept_by_trees(batch)
         # The repair of a corrupt replica has it open, and ends with its eviction.
         partials = IdlePartials(self._store)
         closed.update(key for key in as_version_ids(copy_ids) if partials.is_remains(key))

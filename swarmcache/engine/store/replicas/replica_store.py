@@ -236,12 +236,20 @@ class ReplicaStore:
         if self.views is not None and self._is_in_view(replica):
             self.views.charge_for(replica)
 
-    def _is_in_view(self, replica: Replica) -> bool:
-        """Whether a job's tree was given a replica, and that has a name besides its object."""
+    def _is_in_view(self, replica: Replica, other_names: int = 0) -> bool:
+        """Whether a tree was given a replica that has a name besides its object and so many."""
         if self.views is None or not self.views.have(replica):
             return False
         status = self.objects.status(replica.version_id)
-        return status is not None and status.st_nlink > 1
+        return status is not None and status.st_nlink > 1 + other_names
+
+    def kept_by_trees(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
+        """Those replicas that have a name in a job's tree, so that evicting them frees nothing."""
+        return {
+            version_id
+            for version_id, replica in self.index.find_all(version_ids).items()
+            if self._is_in_view(replica, other_names=len(self.index.links(version_id)))
+        }
 
     # --- quarantine -------------------------------------------------------------------------------
 
