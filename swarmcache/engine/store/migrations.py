@@ -12,6 +12,7 @@ import zlib
 from array import array
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import product
 
 import msgspec
 
@@ -24,6 +25,7 @@ from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.cache_root import FORM
 from swarmcache.errors import NoSpace
 from swarmcache.system.files.disk_calls import Stamp, disk_errors
+from swarmcache.values.paths import is_within
 
 log = logging.getLogger(__name__)
 
@@ -89,9 +91,10 @@ def _convert_claims(registry: Registry) -> None:
     """Migration 2: converts the journal of 0.15.0, whose claims are on paths instead of copies.
 
     The remains of a directory become an unfinished copy, which is removed with what was added to it
-    once its jobs have ended. ``eviction/aliases.py`` removes the other links.
+    once no job has a path in it. ``eviction/aliases.py`` removes the other links.
     """
     users = {user.uid: user for user in registry.replicas.tree.users()}
+    remains = []
     for line in registry.claims.read_journal():
         old = None
         with suppress(msgspec.DecodeError):
@@ -99,11 +102,23 @@ def _convert_claims(registry: Registry) -> None:
 
         if isinstance(old, _OldClaim) and (user := users.get(old.job.uid)):
             for path in filter(registry.claims.keys_of(old.job).__contains__, old.paths):
-                at_path = (each.record for each in registry.covering(user, path))
-                keys = [record.claim_key for record in at_path if record.root == path]
-                registry.claims.claim(old.job, keys or registry.claim_keys(user, path))
+                _claim_copies_at(registry, old.job, user, path)
         elif isinstance(old, _Remains) and old.since_s:
             _adopt(registry, old)
+            remains.append(old)
+
+    for job, each in product(registry.claims.jobs(), remains):
+        paths = registry.claims.keys_of(job) if job.uid == each.user.uid else ()
+        if any(is_within(path, each.path) for path in paths):
+            registry.claims.claim(job, [each.path])
+
+
+def _claim_copies_at(registry: Registry, job: Job, user: User, path: bytes) -> None:
+    directories = [each for each in registry.covering(user, path) if each.record.root == path]
+    for cached in directories:
+        registry.claim(job, frozenset(), cached)
+    if not directories:
+        registry.claims.claim(job, registry.claim_keys(user, path))
 
 
 def _adopt(registry: Registry, remains: _Remains) -> None:

@@ -212,6 +212,39 @@ def test_a_claim_of_0_15_0_keeps_the_copy_that_has_its_path(own, selection, clai
     assert (copy / "a").read_bytes() == b"a"
 
 
+def test_the_remains_of_a_directory_stay_for_a_job_that_got_a_part_of_it(own):
+    with reopening(own.parent) as reopen:
+        link = Path(reopen().own_path(b"/set/a", ME))
+    replace_link(bytes(link), b"/set/a")
+    remains = {"type": "remains", "user": ME, "path": b"/set", "since_s": time.time() - 60}
+    other = old_claim(b"/set/a") | {"job": Job(ME.uid, "8")}
+    sized = remains | {"size_bytes": 8192, "inodes": 3}
+    store_claims_as_0_15_0(own, other, old_claim(b"/set"), sized)
+
+    with reopening(own.parent) as reopen:
+        cache = reopen()
+        cache.end_jobs([JOB])
+        cache.look_after()
+        assert link.is_symlink()
+
+        cache.end_jobs([other["job"]])
+        cache.look_after()
+        assert not link.is_symlink()
+
+
+def test_a_job_of_0_15_0_keeps_its_directory_when_one_of_its_files_is_removed(own):
+    with reopening(own.parent) as reopen:
+        Tree("/set", {"a": b"a", "b": b"b"}).get(reopen())
+    store_claims_as_0_15_0(own, old_claim(b"/set"), old_claim(b"/set/a"))
+
+    with reopening(own.parent) as reopen:
+        registry = reopen().disks.all[0].registry
+        (cached,) = registry.all()
+        registry.release_part(cached, b"/set/a")
+
+        assert registry.claims.jobs_on([ME.uid], cached.record.claim_key) == {JOB}
+
+
 def test_the_remains_of_a_directory_are_charged_and_go_when_their_job_ends(own):
     with reopening(own.parent) as reopen:
         top = Path(reopen().own_path(b"/set/a", ME)).parent
