@@ -315,11 +315,14 @@ def test_a_kind_of_problem_is_told_once_and_the_lines_are_limited():
 
 def test_the_limit_of_lines_never_hides_where_files_are():
     problems = Problems()
-    for number in range(2 * LINES_MAX):
+    for number in range(LINES_MAX):
         problems.add("node1", f"problem {number}")
-    assert len(problems.take()) == LINES_MAX + 1
+    assert len(problems.take()) == LINES_MAX
+    problems.add("node1", "one too many")
+    assert problems.take() == ["there are more problems, which are not shown"]
 
     problems.add("node1", "one more problem")
+    assert not problems.pending
     for node in ("node1", "node2"):
         problems.add(node, "saved in /results", locates_files=True)
 

@@ -81,6 +81,7 @@ def test_only_the_links_of_root_change_a_path(top, path, expected):
         ("-f':- .gitignore' root/. h:", "-f':- .gitignore' @/real/. h:"),
         ("-f'-/ @/root/d' root/ root/x", "-f'-/ @/root/d' root/ @/real/x"),
         ("-CR root/./d root/x", "-CR @/real/./d @/real/x"),
+        ("-CR root/./d/root/ x", "-CR @/real/./d/root/ x"),
         ("-C --files-from=- root root/x", "-C --files-from=- @/real @/real/x"),
         ("-C stranger/ root/x", "-C stranger/ @/real/x"),
         ("-CR root/d a root/x", "-CR root/d a root/x"),

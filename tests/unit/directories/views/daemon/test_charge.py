@@ -158,17 +158,19 @@ def test_a_tree_is_charged_for_a_replica_as_soon_as_that_is_removed(open_cache, 
     assert charged_datasets(job) == 1
 
 
-def test_eviction_passes_over_a_file_that_a_tree_has_since_that_frees_nothing(open_cache):
-    cache = open_cache(room_mib=14)
-    store(cache, b"/a", bytes(DATA_BYTES))
-    Job(cache).link("/a")
-    for name in (b"/b", b"/c"):
+def test_eviction_passes_over_the_files_that_a_tree_has_since_that_frees_nothing(open_cache):
+    cache = open_cache(room_mib=18)
+    job = Job(cache)
+    for name in ("/in-tree-1", "/in-tree-2"):
+        store(cache, name.encode(), bytes(DATA_BYTES))
+        job.link(name)
+    for name in (b"/idle-1", b"/idle-2"):
         store(cache, name, bytes(DATA_BYTES))
 
-    store(cache, b"/d", bytes(DATA_BYTES))
+    store(cache, b"/incoming", bytes(2 * DATA_BYTES))
 
-    shared = Path(cache.disks.all[0].path, ME.name)
-    assert (shared / "a").exists() and len(list(shared.glob("[abcd]"))) == 3
+    copies = sorted(path.name for path in job.shared.glob("i*"))
+    assert copies == ["in-tree-1", "in-tree-2", "incoming"]
 
 
 def test_a_tree_is_charged_for_a_directory_as_soon_as_that_is_removed(open_cache, start):
