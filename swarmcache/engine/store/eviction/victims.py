@@ -312,20 +312,26 @@ class Search:
                 queue.offered.pop(copy_id, None)
 
     def _used_among(self, copy_ids: list[CopyId], look: ProcessScans) -> list[CopyId]:
-        """Those that a process or a tree uses. They count as used now, so searches skip them."""
+        """Those that a job's tree has or a process uses.
+
+        The latter count as used now, so the next searches skip them.
+        """
         closed: set[CopyId] = set()
+        in_trees: set[CopyId] = set()
         for batch in batches(as_version_ids(copy_ids), FILES_MAX):
             with self._store.unused(batch) as found:
-                closed |= found - self._store.kept_by_trees(batch)
+                closed |= found
+            in_trees |= self._store.kept_by_trees(batch)
         # The repair of a corrupt replica has it open, and ends with its eviction.
         partials = IdlePartials(self._store)
         closed.update(key for key in as_version_ids(copy_ids) if partials.is_remains(key))
         closed &= set(self._directories.without_used(list(map(DirectoryId, copy_ids)), look))
 
         in_use = [copy_id for copy_id in copy_ids if copy_id not in closed]
-        self._in_use.update(in_use)
         note_use(self._index, dict.fromkeys(as_version_ids(in_use), time.time()))
-        return in_use
+        kept = [*in_use, *(in_trees & closed)]
+        self._in_use.update(kept)
+        return kept
 
     # --- candidates, least recently used first ------------------------------------------------
 

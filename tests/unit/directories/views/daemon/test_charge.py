@@ -173,6 +173,23 @@ def test_eviction_passes_over_the_files_that_a_tree_has_since_that_frees_nothing
     assert copies == ["in-tree-1", "in-tree-2", "incoming"]
 
 
+def test_a_refused_request_does_not_make_the_files_of_a_tree_young(open_cache):
+    cache = open_cache(room_mib=6)
+    job, data = Job(cache), bytes(DATA_BYTES)
+    store(cache, b"/in-tree", data)
+    job.link("/in-tree")
+    index, version_id = (
+        job.directory.registry.replicas.index,
+        version_of(b"/in-tree", data).version_id,
+    )
+    before_s = index.find(version_id).last_used_s
+
+    with pytest.raises(NoSpace):
+        store(cache, b"/incoming", data)
+
+    assert index.find(version_id).last_used_s == before_s
+
+
 def test_a_tree_is_charged_for_a_directory_as_soon_as_that_is_removed(open_cache, start):
     cache = open_cache()
     dataset(b"a").get(cache)
