@@ -10,9 +10,9 @@ import logging
 import os
 import zlib
 from array import array
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import product
 
 import msgspec
 
@@ -25,7 +25,7 @@ from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.cache_root import FORM
 from swarmcache.errors import NoSpace
 from swarmcache.system.files.disk_calls import Stamp, disk_errors
-from swarmcache.values.paths import is_within
+from swarmcache.values.paths import with_ancestors
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +94,7 @@ def _convert_claims(registry: Registry) -> None:
     once no job has a path in it. ``eviction/aliases.py`` removes the other links.
     """
     users = {user.uid: user for user in registry.replicas.tree.users()}
-    remains = []
+    roots: defaultdict[int, set[bytes]] = defaultdict(set)  # of the remains, by uid
     for line in registry.claims.read_journal():
         old = None
         with suppress(msgspec.DecodeError):
@@ -105,12 +105,11 @@ def _convert_claims(registry: Registry) -> None:
                 _claim_copies_at(registry, old.job, user, path)
         elif isinstance(old, _Remains) and old.since_s:
             _adopt(registry, old)
-            remains.append(old)
+            roots[old.user.uid].add(old.path)
 
-    for job, each in product(registry.claims.jobs(), remains):
-        paths = registry.claims.keys_of(job) if job.uid == each.user.uid else ()
-        if any(is_within(path, each.path) for path in paths):
-            registry.claims.claim(job, [each.path])
+    for job in registry.claims.jobs():
+        above = {each for path in registry.claims.keys_of(job) for each in with_ancestors(path)}
+        registry.claims.claim(job, above & roots[job.uid])
 
 
 def _claim_copies_at(registry: Registry, job: Job, user: User, path: bytes) -> None:
