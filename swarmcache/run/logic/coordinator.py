@@ -515,7 +515,7 @@ class Coordinator:
                 self._clean_up_ends_s, node.saving = now_s + STOP_MAX_S, message
             case messages.Unsaved():
                 self.lost_files = True
-                self._problems.add(node.name, message.text, "unsaved", locates_files=True)
+                self._problems.add(node.name, message.text, locates_files=True)
             case messages.Undelivered():
                 self.undelivered = True
             case messages.Problem(fatal=True):
