@@ -39,7 +39,7 @@ class Removing(Protocol):
 class Estimating(Protocol):
     """The part of ``Estimates`` that a build calls."""
 
-    def attainable_bytes(self, user: str = "") -> int: ...
+    def attainable_bytes(self, user: str = "", unclaimed: DirectoryId | None = None) -> int: ...
 
 
 class ChargedViews(Protocol):

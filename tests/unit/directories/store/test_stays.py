@@ -2,7 +2,7 @@
 
 import math
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -263,3 +263,22 @@ def test_all_jobs_of_a_file_claim_the_directory_that_replaces_it(open_cache):
 
     key = cache.trees.disks()[0].all()[0].record.directory_id
     assert cache.why([key])[key].claimed_by == {JOB, OTHER_JOB}
+
+
+@pytest.mark.parametrize(
+    ("job", "new_shards", "is_updated"), [(JOB, 6, True), (OTHER_JOB, 6, False), (JOB, 12, False)]
+)
+def test_a_resharded_directory_takes_the_room_of_its_own_jobs_copy(
+    open_cache, job, new_shards, is_updated
+):
+    cache = open_cache(room_mib=10)
+    old = {f"old{number}": LARGE for number in range(6)}
+    new = {f"new{number}": LARGE for number in range(new_shards)}
+    copy = Tree("/nfs/model", old).get(cache)
+    cache.claim_directory(JOB, set(), ME, bytes(copy))
+    cache.hooks.asker = lambda _: Asker(job, False)
+
+    with suppress(NoSpace):
+        Tree("/nfs/model", new).get(cache)
+
+    assert content(copy) == (new if is_updated else old)
