@@ -577,19 +577,19 @@ BUGS = (
     ),
     PlantedBug(
         "a suspect gets no final probe",
-        "membership.logic.gossip.state:Gossip._final_probe",
+        "membership.logic.gossip.state:GossipState._final_probe",
         "final=True",
         "final=False",
     ),
     PlantedBug(
         "the daemon is not told of a death",
-        "membership.logic.gossip.state:Gossip._report_dead",
+        "membership.logic.gossip.state:GossipState._report_dead",
         "self._dead[node] = None",
         "pass",
     ),
     PlantedBug(
         "a new profile is not taken",
-        "membership.logic.gossip.state:Gossip._take_profiles",
+        "membership.logic.gossip.state:GossipState._take_profiles",
         "known == profile",
         "known is not None",
     ),
@@ -613,7 +613,7 @@ BUGS = (
     ),
     PlantedBug(
         "a dead seed is contacted for ever",
-        "membership.logic.gossip.state:Gossip._sync",
+        "membership.logic.gossip.state:GossipState._sync",
         " and now_s < self._joins_until_s",
         "",
     ),
