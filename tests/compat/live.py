@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import re
 import socket
 import sys
 import tarfile
@@ -19,6 +20,8 @@ ROUTES = {
     "tracker": ["/v1/tracker"],
     "daemon": ["/v1/peer", "/v1/stand-in", "/v1/holder", "/v1/admin", "/v1/prefetch"],
 }
+# Below these, a status has only the users and reasons of that moment.
+_VARYING = re.compile(r"\.(recent_fallbacks|usage|usage_by_user|shares\[\])\.")
 WEBSOCKET = {
     "Connection": "Upgrade",
     "Upgrade": "websocket",
@@ -70,7 +73,9 @@ def json_keys(documents):
     """The keys of ``json_documents``, and all that a status can have."""
     declared = _with_every_key(inspect.type_info(adapter.STATUS_DOCUMENT))
     documents = {**documents, "status, as declared": declared}
-    return {command: present(key_paths(document)) for command, document in documents.items()}
+    keys = {command: present(key_paths(document)) for command, document in documents.items()}
+    keys["status"] = present(key for key in keys["status"] if not _VARYING.search(key))
+    return keys
 
 
 def json_documents(cluster, first, second):
