@@ -43,7 +43,7 @@ def test_a_refutation_loop_needs_both_safeguards_removed() -> None:
         "1 << 24",
     )
     spends = PlantedBug(
-        "no budget", "membership.logic.gossip.state:Gossip._send_refutation", "-CLAIMS_DEBT", "-1e9"
+        "no budget", "membership.logic.gossip.state:GossipState._send_refutation", "-CLAIMS_DEBT", "-1e9"
     )
 
     assert run_seed(199).failure is None
@@ -54,7 +54,7 @@ def test_a_refutation_loop_needs_both_safeguards_removed() -> None:
 def test_a_member_whose_address_is_lost_is_dropped() -> None:
     bug = PlantedBug(
         "kept",
-        "membership.logic.gossip.state:Gossip._on_timer",
+        "membership.logic.gossip.state:GossipState._on_timer",
         "self._forget_unreachable(now_s)",
         "",
     )

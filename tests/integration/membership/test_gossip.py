@@ -26,7 +26,7 @@ FAILS_AT_FIRST = [
     f"""
 import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.membership.logic.gossip.state import Gossip
+from swarmcache.membership.logic.gossip.state import GossipState
 from swarmcache.membership.status_meter import StatusMeter
 
 def failing_once(function, calls_before):
@@ -37,7 +37,7 @@ def failing_once(function, calls_before):
         return function(*args)
     return call
 
-Gossip._receive = failing_once(Gossip._receive, 0)
+GossipState._receive = failing_once(GossipState._receive, 0)
 StatusMeter.measure = failing_once(StatusMeter.measure, 1)
 {COMMAND[2]}""",
 ]
