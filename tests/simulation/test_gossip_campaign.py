@@ -43,7 +43,10 @@ def test_a_refutation_loop_needs_both_safeguards_removed() -> None:
         "1 << 24",
     )
     spends = PlantedBug(
-        "no budget", "membership.logic.gossip.state:GossipState._send_refutation", "-CLAIMS_DEBT", "-1e9"
+        "no budget",
+        "membership.logic.gossip.state:GossipState._send_refutation",
+        "-CLAIMS_DEBT",
+        "-1e9",
     )
 
     assert run_seed(199).failure is None
