@@ -54,7 +54,7 @@ class CopyCheck:
         self._listing = listing
         self._files = files
         self._copy = disk.copy_path(record)
-        self.attributes = _CopyAttributes(disk, record, files)
+        self.attributes = _AttributeSetter(disk, record, files)
         self._changeable: set[int] = set()  # among the segments that were sifted
         self._are_directories_settled = True  # any further change of a directory changes its hash
 
@@ -369,7 +369,7 @@ def missing_large_files(
     return missing
 
 
-class _CopyAttributes:
+class _AttributeSetter:
     """Gives the files and directories of one copy their mode, group and owner.
 
     ``system/logic/copy_modes.py`` chooses those. The user's client has made the snapshot, and the
