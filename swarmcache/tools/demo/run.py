@@ -155,6 +155,7 @@ class Demo:
         self._check_digests(paths, digest)
         self._show_sources()
         show_line(f"Time from the start of the four commands to the last path: {elapsed_s:.1f} s")
+        _wait_until_on_disk(paths)
         if self._stay:
             sockets = [self._socket(number) for number in range(1, NODES + 1)]
             with suppress(Interrupted):  # the regular end
@@ -349,6 +350,13 @@ def _status_of(client: BaseClient) -> dict[str, Any]:
 def _sha256(path: str) -> str:
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _wait_until_on_disk(paths: list[str]) -> None:
+    """Sync the copies. A daemon cannot end while it does that, and would seem to hang."""
+    for path in paths:
+        with open(path, "rb") as file:
+            os.fsync(file.fileno())
 
 
 def _is_alive(pid: int) -> bool:

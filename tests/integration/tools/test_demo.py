@@ -22,6 +22,17 @@ from testbed.box import wait_until
 pytestmark = pytest.mark.slow
 
 NOTHING_LEFT = "Nothing is left behind: all processes have ended, all files are removed."
+# The disk needs 15 s for a large file, which is longer than a daemon may take to end.
+SLOW_DISK = """
+import os, time
+
+def fsync(fd):
+    status = os.fstat(fd)
+    if status.st_size > 10_000_000:
+        time.sleep(max(0, status.st_ctime + 15 - time.time()))
+
+os.fsync = fsync
+"""
 
 
 @pytest.fixture
@@ -51,11 +62,12 @@ def start_demo(
     *options: str,
     stdout: int | IO[str] = subprocess.PIPE,
     stderr: int = subprocess.STDOUT,
+    modules: Path | None = None,
 ) -> subprocess.Popen[str]:
     environment = {
         "TMPDIR": str(place),
         "COLUMNS": "120",
-        "PYTHONPATH": str(Path(swarmcache.__path__[0]).parent),
+        "PYTHONPATH": str(modules or Path(swarmcache.__path__[0]).parent),
         "PYTHONUNBUFFERED": "1",
         # Settings of the user must not reach the demo.
         "SWARMCACHE_CLUSTER__TRACKER": "nowhere.invalid:1",
@@ -149,6 +161,15 @@ def pid_of_node(place: Path, number: int) -> int:
             if f"{place}/".encode() in command and f"/node{number}/cache".encode() in command:
                 return int(directory.name)
     raise AssertionError(f"node {number} does not run")
+
+
+def test_a_slow_disk_does_not_make_the_demo_fail(place: Path, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SLOW_DISK)
+
+    with start_demo(place, "--size", "20MB", modules=tmp_path) as demo:
+        output, _ = demo.communicate()
+
+    assert demo.returncode == 0, output
 
 
 def test_a_demo_without_disk_space_reports_it(place: Path) -> None:
