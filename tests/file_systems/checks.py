@@ -256,7 +256,7 @@ def _remove_beside_job(pair: Pair, mounted: str) -> str:
 
 
 def scans_spread_no_stale_name(pair: Pair) -> str:
-    """A node with mounts passes no old file on"""
+    """A node with mounts and readers passes no old file on"""
     _require_namespaces(pair.a)
     pair.b.run("""
         mkdir -p tree/part outside; ln -s ../outside/f tree/link
@@ -264,8 +264,11 @@ def scans_spread_no_stale_name(pair: Pair) -> str:
     """)
 
     # Unlike a job's mounts, these stay for as long as the scan takes.
-    with pair.a.shell("unshare --map-root-user --mount") as holder:
+    with pair.a.shell("unshare --map-root-user --mount") as holder, pair.a.shell() as reader:
         holder.run("for each in tree/f tree/part outside/f; do mount -n --bind $each $each; done")
+        # On GlusterFS, it is constant use that keeps a name stale.
+        reader.tell("while sleep 0.1; do ls -l tree/part; done &>/dev/null & trap 'kill $!' EXIT")
+        reader.run("cat tree/part/f")
         pair.b.run("""
             mv tree/part part.old; mkdir tree/part; echo new >tree/part/f
             for each in tree outside; do mv $each/f $each.old; echo new >$each/f; done

@@ -31,7 +31,7 @@ from swarmcache.run.copying import link_owners
 from swarmcache.run.logic.name_watch import Cover
 from swarmcache.run.processes import become_idle, fork_child, ignore_job_signals
 from swarmcache.run.task.full_paths import wrapped_paths
-from swarmcache.system.files.stale_names import STALE_NAME_TYPES
+from swarmcache.system.files.stale_names import STALE_UNDER_MOUNT_TYPES
 from swarmcache.system.job_mounts import RECORD, namespace_of, read_points
 from swarmcache.system.procfs import MountInfo, process_ids, read_mountinfo, unescaped
 
@@ -92,7 +92,9 @@ class Namespace(NamedTuple):
 
 def covers_in(table: list[MountInfo]) -> list[Cover]:
     """The job's own mounts and anchors whose names can become stale. Raises OSError."""
-    affected = {each.mount_id for each in table if os.fsdecode(each.fs_type) in STALE_NAME_TYPES}
+    affected = {
+        each.mount_id for each in table if os.fsdecode(each.fs_type) in STALE_UNDER_MOUNT_TYPES
+    }
     if not affected:
         return []
 

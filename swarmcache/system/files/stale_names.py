@@ -2,7 +2,8 @@
 
 Lustre's client never looks a name up again while it is a mount point in any namespace of the node.
 If another node renames the file away, all processes here keep reaching it under the old name. The
-listing of the directory is current, so its inode number then differs from that of ``lstat``.
+client of GlusterFS does the same for as long as a process uses the name several times a second.
+The listing of the directory is current, so its inode number then differs from that of ``lstat``.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from collections.abc import Callable
 
 from swarmcache.system.linux import MAXSYMLINKS
 
-STALE_NAME_TYPES = {"lustre"}  # the file systems that have stale names
+# The file systems that have stale names, and those on which a mount causes them.
+STALE_NAME_TYPES = {"fuse.glusterfs", "lustre"}
+STALE_UNDER_MOUNT_TYPES = {"lustre"}
 
 
 def listed_inodes(directory: bytes, step: Callable[[], object] = lambda: None) -> dict[bytes, int]:

@@ -75,7 +75,7 @@ def test_a_job_drops_the_mounts_on_stale_names_and_says_so(tmp_path):
     """The mock's client keeps names for an hour, and this installation takes it for Lustre."""
     install(tmp_path / "venv")
     (module,) = tmp_path.glob("venv/lib/*/site-packages/swarmcache/system/files/stale_names.py")
-    module.write_text(module.read_text() + "STALE_NAME_TYPES.add('fuse.mock')\n")
+    module.write_text(module.read_text() + "STALE_UNDER_MOUNT_TYPES.add('fuse.mock')\n")
     nfs = tmp_path / "nfs"
     run = [f"{tmp_path}/venv/bin/swarmcache", "run", f"--cache-dir={tmp_path}", f"--mount={nfs}"]
     mounted = f"findmnt -rno TARGET | sed -n 's,^{nfs}/,,p' | sort | xargs"
