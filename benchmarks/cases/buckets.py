@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import shutil
 import sys
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,6 +26,7 @@ from benchmarks.tools.processes import children_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.stopwatch import Stopwatch, Timing
 from benchmarks.tools.used_memory import leave_memory
+from swarmcache.directories.daemon.pack_memory import RECENT_S
 from testbed import minio
 from testbed.box import Box, Gate, Host, Process
 
@@ -227,6 +229,8 @@ class _Site:
 
         removal = [str(self._command), "rm", self._url]
         wait_for_all([node.start(removal, env=self._environ) for node in self._box.nodes])
+        # A daemon keeps its latest packs in memory, and the next run would get them from there.
+        time.sleep((RECENT_S + 1) * self._box.dilation.factor)
         return run
 
     def rclone_copy(self, options: Sequence[str]) -> Run:
