@@ -282,3 +282,26 @@ def test_a_resharded_directory_takes_the_room_of_its_own_jobs_copy(
         Tree("/nfs/model", new).get(cache)
 
     assert content(copy) == (new if is_updated else old)
+
+
+@pytest.mark.parametrize("keeper", ["another user's directory", "a file's claim", "a pin"])
+def test_a_jobs_copy_stays_whole_if_its_eviction_would_free_too_little(open_cache, keeper):
+    cache = open_cache(room_mib=10)
+    old = {f"old{number}": LARGE for number in range(6)} | {"config": b"small"}
+    copy = Tree("/nfs/model", old).get(cache)
+    (cached,) = cache.trees.disks()[0].all()
+    cache.claim_directory(JOB, set(), ME, bytes(copy))
+    cache.hooks.asker = lambda _: Asker(JOB, False)
+    if keeper == "a pin":
+        for file in cached.record.large_files.values():
+            cache.pin(file.version_id, ME.uid)
+    elif keeper == "a file's claim":
+        cache.claim_files(OTHER_JOB, set(), ME, [bytes(path) for path in copy.glob("old*")])
+    else:
+        anns = Tree("/nfs/model", old, user=ANN).get(cache)
+        cache.claim_directory(Job(ANN.uid, "9"), set(), ANN, bytes(anns))
+
+    with pytest.raises(NoSpace):
+        Tree("/nfs/model", {f"new{number}": LARGE for number in range(6)}).get(cache)
+
+    assert content(copy) == old
