@@ -306,6 +306,9 @@ class Search:
                 return victims
             else:
                 unused.update(asked)
+                if self._store.kept_by_trees(as_version_ids(kept)):  # likewise for a tree's files
+                    kept += self._store.kept_by_trees(as_version_ids(candidates))
+                    self._in_use.update(kept)
 
             skip.update(kept)
             for copy_id, queue in product(kept, queues):

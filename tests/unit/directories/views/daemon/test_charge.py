@@ -3,10 +3,13 @@
 import fcntl
 import math
 from contextlib import ExitStack
+from itertools import takewhile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from swarmcache.engine.store.eviction import victims
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import NoSpace
 from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store, version_of
@@ -171,6 +174,21 @@ def test_eviction_passes_over_the_files_that_a_tree_has_since_that_frees_nothing
 
     copies = sorted(path.name for path in job.shared.glob("i*"))
     assert copies == ["in-tree-1", "in-tree-2", "incoming"]
+
+
+def test_the_old_files_of_a_tree_do_not_take_a_round_of_the_search_each(open_cache, monkeypatch):
+    cache = open_cache(room_mib=8)
+    job, data = Job(cache), bytes(64 << 10)
+    for number in range(50):
+        store(cache, b"/in-tree-%d" % number, data)
+        job.link(f"/in-tree-{number}")
+    rounds = Mock(wraps=victims.choose_fairly)
+    monkeypatch.setattr(victims, "choose_fairly", rounds)
+
+    for number in takewhile(lambda _: not rounds.called, range(200)):
+        store(cache, b"/incoming-%d" % number, data)
+
+    assert 0 < rounds.call_count <= 3
 
 
 def test_a_refused_request_does_not_make_the_files_of_a_tree_young(open_cache):
