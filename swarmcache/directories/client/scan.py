@@ -5,7 +5,7 @@ A file costs one ``lstat``, for which NFS needs no call if the listing has refre
 changed, so that a subdirectory that was swapped does not give a mixture. Symbolic links are
 resolved here; the daemon never looks at the source.
 
-Other nodes use the snapshot too, so an entry with a stale name becomes a link to the original.
+Other nodes use the snapshot too, so a scan that meets a stale name fails.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import errno
 import os
 import stat
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, filterfalse, islice
 from typing import Any
@@ -43,7 +44,7 @@ from swarmcache.errors import SourceChanged
 from swarmcache.system.files.attributes import rights_of
 from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.server_stat import refresh_attributes
-from swarmcache.system.files.stale_names import StaleNames
+from swarmcache.system.files.stale_names import StaleNames, disagree
 from swarmcache.values.batches import batches
 from swarmcache.values.globs import Globs
 from swarmcache.values.paths import is_within
@@ -57,7 +58,6 @@ KERNEL_PREFIXES = (b"/dev/", b"/proc/", b"/sys/")
 
 _DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_STALE = "it was replaced, but the node that scanned it still saw the old file"
 
 DirectoryState = tuple[int, int, int]  # inode, mtime and ctime of a directory
 
@@ -334,7 +334,7 @@ class _Scanner:
                 self._add_original(name, OSError(result, os.strerror(result)))
 
         if self._listed_inodes:
-            examined = self._without_stale(examined, device)
+            self._refuse_stale(region, examined, device)
 
         for name, fields in self._add_ordinary_files(region, examined):
             status = Status._make(fields)
@@ -347,17 +347,17 @@ class _Scanner:
             except OSError as error:
                 self._add_original(name, error)
 
-    def _without_stale(self, examined: list[Examined], device: int) -> list[Examined]:
-        """Record the stale names as links to the original, and return the others."""
-        current = []
+    def _refuse_stale(self, region: Region, examined: list[Examined], device: int) -> None:
+        """Raise SourceChanged if one of the names is stale."""
         for name, fields in examined:
             status = Status._make(fields)
             listed_inode = self._listed_inodes.pop(name, status.st_ino)
-            if status.st_dev == device and status.st_ino != listed_inode:
-                self._add_original(name, _STALE)
-            else:
-                current.append((name, fields))
-        return current
+            if status.st_dev != device or not disagree(listed_inode, status.st_ino):
+                continue
+            path = region.source_of(name) or os.path.join(self._root.path, name)
+            with suppress(FileNotFoundError):  # removed since, which ``recheck`` notices
+                if self._stale_names.is_stale(*os.path.split(path), status.st_ino):
+                    raise _stale(name)
 
     def _is_stale(self, path: bytes, target: Status) -> bool:
         """Whether a path has reached its target through a stale name. Raises OSError."""
@@ -439,7 +439,7 @@ class _Scanner:
             direct = text.startswith((*SYSTEM_PREFIXES, *KERNEL_PREFIXES))
             self.records.add(replace(link, target=text if direct else target))
         elif self._is_stale(path, status):
-            self._add_original(name, _STALE)
+            raise _stale(name)
         elif stat.S_ISREG(status.st_mode):
             self.files.add(name, target, status)
         elif stat.S_ISDIR(status.st_mode):
@@ -497,6 +497,10 @@ class _Scanner:
             self.orders.remove_tree(region.name)
             too_large = "it leads to a directory with too many entries"
             self._add_original(region.name, error if isinstance(error, OSError) else too_large)
+
+
+def _stale(name: bytes) -> SourceChanged:
+    return SourceChanged(f"this node still sees the former {os.fsdecode(name)!r} in it")
 
 
 def _mtime_ns(status: Status) -> int:

@@ -30,8 +30,17 @@ def listed_inodes(directory: bytes, step: Callable[[], object] = lambda: None) -
     return inodes
 
 
+def disagree(listed_inode: int | None, inode: int) -> bool:
+    """Whether a listing lacks the inode that ``lstat`` gave.
+
+    Without READDIRPLUS, GlusterFS lists the numbers on its servers' disks, which say nothing. They
+    lack the highest bit, which all of its own have.
+    """
+    return listed_inode is None or (listed_inode != inode and listed_inode >> 63 == inode >> 63)
+
+
 class StaleNames:
-    """Checks whole paths, and lists each directory on them only once. Thread-safe.
+    """Checks whole paths, and lists each quiet directory on them only once. Thread-safe.
 
     ``type_of`` gives the file system's type for a device. ``gate`` precedes each operation.
     """
@@ -58,24 +67,33 @@ class StaleNames:
 
         self._gate()
         status = os.lstat(path)
-        if self.are_possible_on(status.st_dev):
-            inodes = self._listing(directory, status.st_dev)
-            if inodes is not None and inodes.get(name) != status.st_ino:
-                return True
+        is_listed = self.are_possible_on(status.st_dev) and _is_on(directory, status.st_dev)
+        if is_listed and self.is_stale(directory, name, status.st_ino):
+            return True
 
         if stat.S_ISLNK(status.st_mode) and links_left:
             return self.are_on(os.path.join(directory, os.readlink(path)), links_left - 1)
         return False
 
-    def _listing(self, directory: bytes, device: int) -> dict[bytes, int] | None:
-        """The inodes in a directory; None if it is on another device, or may not be listed."""
-        if os.stat(directory).st_dev != device:
-            return None
+    def is_stale(self, directory: bytes, name: bytes, inode: int) -> bool:
+        """Whether a name for which ``lstat`` has given this inode is stale. Raises OSError.
 
+        An older listing proves nothing, since the name may have been replaced meanwhile. So
+        ``lstat`` must give the inode before and after a listing that disagrees.
+        """
         with self._listing_locks.setdefault(directory, threading.Lock()):
-            if directory not in self._listings:
-                try:
-                    self._listings[directory] = listed_inodes(directory, self._gate)
-                except PermissionError:
-                    self._listings[directory] = None
-        return self._listings[directory]
+            inodes = self._listings.get(directory, {})
+            if inodes is None or not disagree(inodes.get(name), inode):
+                return False
+            try:
+                inodes = self._listings[directory] = listed_inodes(directory, self._gate)
+            except PermissionError:
+                self._listings[directory] = None
+                return False
+
+        path = os.path.join(directory, name)
+        return disagree(inodes.get(name), inode) and os.lstat(path).st_ino == inode
+
+
+def _is_on(path: bytes, device: int) -> bool:
+    return os.stat(path).st_dev == device

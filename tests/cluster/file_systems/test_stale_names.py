@@ -1,8 +1,11 @@
 """Stale names without Lustre: ``lstat`` gives another inode than the listing."""
 
+import os
 import subprocess
 from contextlib import ExitStack
+from itertools import count
 from math import inf
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +14,7 @@ from swarmcache.directories.client.scan import scan_directory, scan_selection
 from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.snapshot import Kind, Snapshot
+from swarmcache.errors import SourceChanged
 from swarmcache.system.files import stale_names
 from testbed.box import wait_until
 from testbed.installation import install
@@ -20,6 +24,7 @@ from tests.support.fuse_server import FuseServer
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 SCAN = Scan(0, 0, use_slot=False, careful=False, local_types=[], shared=True, stable_inodes=True)
+STALE = {"stale", "stale.d", "to-stale", "to-stale.d", "to-via-f"}
 
 
 @pytest.fixture
@@ -38,7 +43,7 @@ def tree(tmp_path):
         for path in list(tmp_path.glob("*/stale*")):
             old = tmp_path / ("old" if path.is_dir() else "old/f")
             subprocess.run(["mount", "--bind", old, path], check=True)
-            stack.callback(subprocess.run, ["umount", "--lazy", path], check=True)
+            stack.callback(subprocess.run, ["umount", "--lazy", "--quiet", path], check=False)
         yield Root(bytes(tmp_path / "tree"))
 
 
@@ -51,12 +56,50 @@ def names_of(kind, snapshot):
     return {entry.name.decode() for entry in Snapshot(snapshot).entries() if entry.kind is kind}
 
 
-def test_a_scan_links_to_the_originals_of_stale_names(tree, like_lustre):
-    snapshot = scan_directory(tree, SCAN, Workers(0), lambda: inf)
+def scan_without(tree, names):
+    """Scan the tree with only those of its stale entries that are not named."""
+    for name in names:
+        path = Path(os.fsdecode(tree.path), name)
+        if path.is_symlink():
+            path.unlink()
+        else:
+            subprocess.run(["umount", path], check=True)
+    return scan_directory(tree, SCAN, Workers(0), lambda: inf)
 
-    linked = {"stale", "stale.d", "to-stale", "to-stale.d", "to-via-f"}
-    copied = {"current", "current.d/f", "to-current", "to-current.d-f"}
-    assert (names_of(Kind.ORIGINAL, snapshot), names_of(Kind.FILE, snapshot)) == (linked, copied)
+
+@pytest.mark.parametrize("name", sorted(STALE))
+def test_a_scan_fails_at_a_stale_name(tree, like_lustre, name):
+    with pytest.raises(SourceChanged, match=f"the former '{name}'"):
+        scan_without(tree, STALE - {name})
+
+
+def test_a_scan_copies_current_names(tree, like_lustre):
+    snapshot = scan_without(tree, STALE)
+
+    copied = {"current", "current.d/f", "stale", "stale.d/f", "to-current", "to-current.d-f"}
+    assert (names_of(Kind.ORIGINAL, snapshot), names_of(Kind.FILE, snapshot)) == (set(), copied)
+
+
+def test_a_name_that_is_replaced_all_the_time_is_not_stale(tmp_path, monkeypatch):
+    (tmp_path / "tree").mkdir()
+    root, numbers = Root(bytes(tmp_path / "tree")), count()
+    monkeypatch.setattr(stale_names, "STALE_NAME_TYPES", {FileSystemTypes().of(root.status.st_dev)})
+
+    def replace():
+        kept = tmp_path / str(next(numbers))  # so that no inode is used again
+        kept.touch()
+        os.link(kept, tmp_path / "next")
+        os.rename(tmp_path / "next", tmp_path / "tree/status")
+        return inf
+
+    assert names_of(Kind.FILE, scan_directory(root, SCAN, Workers(0), replace)) == {"status"}
+
+
+def test_the_numbers_of_a_servers_disk_in_a_listing_say_nothing():
+    own = 1 << 63
+
+    assert stale_names.disagree(own + 1, own + 2)
+    assert not stale_names.disagree(1, own + 2)
 
 
 def test_a_selection_leaves_stale_names_out(tree, like_lustre):
