@@ -305,3 +305,20 @@ def test_a_jobs_copy_stays_whole_if_its_eviction_would_free_too_little(open_cach
         Tree("/nfs/model", {f"new{number}": LARGE for number in range(6)}).get(cache)
 
     assert content(copy) == old
+
+
+def test_a_claim_that_gives_way_adds_the_room_that_only_it_keeps(open_cache):
+    cache = open_cache(room_mib=10)
+    copy = Tree("/nfs/model", {"large": LARGE}).get(cache)
+    (cached,), (disk,) = cache.trees.disks()[0].all(), cache.disks.all
+    cached.record.used_s -= 60  # its file was used later, but is not young either
+
+    def added_bytes():
+        estimate = disk.estimates.attainable_bytes
+        return estimate(unclaimed=cached.directory_id) - estimate()
+
+    assert added_bytes() == 0
+
+    cache.claim_directory(JOB, set(), ME, bytes(copy))
+
+    assert len(LARGE) < added_bytes() < 2 * len(LARGE)
