@@ -58,12 +58,23 @@ class ReplicaChecks:
         If fsync fails, the copy is dropped and LocalError is raised: its state on disk is unknown,
         and fsync reports an error only once.
         """
+        inode = self._store.own_reads.run(version_id, lambda _give_way: self._sync(version_id))
+        if inode is None:
+            return  # dropped meanwhile
+
+        # The lock excludes linking, which would write back the previous trust level.
+        with self._store.lock:
+            self._index.mark_durable({version_id: inode})
+        self._index.database.sync()
+
+    def _sync(self, version_id: VersionId) -> int | None:
+        """Sync the files of a replica, and return its inode; None if it is gone."""
         with ExitStack() as stack, disk_errors(f"sync {object_name(version_id)}"):
             self._store.root.check_mounted()
             try:
                 fds = self._objects.open_to_sync(stack, version_id)
             except FileNotFoundError:
-                return  # dropped meanwhile
+                return None
             inode = Stamp.of(os.fstat(fds[0])).inode
             try:
                 for fd in fds:
@@ -74,10 +85,7 @@ class ReplicaChecks:
                     if replica is not None and replica.stamp.inode == inode:
                         self._store.lose(version_id)
                 raise
-        # The lock excludes linking, which would write back the previous trust level.
-        with self._store.lock:
-            self._index.mark_durable({version_id: inode})
-        self._index.database.sync()
+        return inode
 
     def make_all_durable(self, version_ids: Sequence[VersionId]) -> None:
         """Like ``make_durable``, with one syncfs for all of them.

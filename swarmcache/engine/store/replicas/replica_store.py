@@ -451,8 +451,9 @@ class _Interrupted(BaseException):
 class OwnReads:
     """Interrupts the daemon's reads of a replica that is removed or tested for use. Thread-safe.
 
-    The kernel counts the descriptor of a scrub or recovery like that of a job. Eviction would then
-    spare the replica, and treat it as just used. A removed replica would keep its space.
+    The kernel counts the descriptor of a scrub, recovery or fsync like that of a job. Eviction
+    would then spare the replica, and treat it as just used. A removed replica would keep its space.
+    An fsync cannot be interrupted, and is only awaited.
     """
 
     def __init__(self) -> None:

@@ -505,6 +505,31 @@ def test_a_copy_that_is_being_scrubbed_is_evicted_like_any_other(three):
     assert scrub.result() is None
 
 
+def test_a_copy_that_is_being_synced_is_evicted_like_any_other(three, monkeypatch):
+    cache, versions = three
+    syncing, evicted = threading.Event(), threading.Event()
+    own_reads = cache.store.own_reads
+
+    def until_asked(_):
+        if not syncing.is_set():
+            syncing.set()
+            while not (own_reads._suspended or evicted.wait(0.01)):
+                pass
+            time.sleep(0.1)
+
+    monkeypatch.setattr(os, "fsync", until_asked)
+    with ThreadPoolExecutor(1) as threads:
+        sync = threads.submit(cache.checks.make_durable, versions[0].version_id)
+        assert syncing.wait(60)
+        try:
+            publish(cache, *numbered(3))
+        finally:
+            evicted.set()
+
+    assert here(cache, versions) == [False, True, True]
+    assert sync.result() is None
+
+
 def test_removing_a_copy_interrupts_its_scrub(three):
     cache, versions = three
     version_id = versions[0].version_id
