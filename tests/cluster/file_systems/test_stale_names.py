@@ -27,6 +27,11 @@ SCAN = Scan(0, 0, use_slot=False, careful=False, local_types=[], shared=True, st
 STALE = {"stale", "stale.d", "to-stale", "to-stale.d", "to-via-f"}
 
 
+def unmount_if_mounted(path):
+    if subprocess.run(["mountpoint", "--quiet", path], check=False).returncode == 0:
+        subprocess.run(["umount", "--lazy", path], check=True)
+
+
 @pytest.fixture
 def tree(tmp_path):
     """Each entry called "stale" leads to another file of the same disk, through a bind mount."""
@@ -43,7 +48,7 @@ def tree(tmp_path):
         for path in list(tmp_path.glob("*/stale*")):
             old = tmp_path / ("old" if path.is_dir() else "old/f")
             subprocess.run(["mount", "--bind", old, path], check=True)
-            stack.callback(subprocess.run, ["umount", "--lazy", "--quiet", path], check=False)
+            stack.callback(unmount_if_mounted, path)
         yield Root(bytes(tmp_path / "tree"))
 
 
