@@ -16,6 +16,7 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import Stays
 from swarmcache.directories.store.user_files import is_directory
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.wire.local import Outdated, Treatment
 from swarmcache.values.paths import parent_of
 
@@ -29,6 +30,7 @@ class OutdatedSiblings:
         self._request = request
         self._stays = Stays(disk, disk.replicas.newest_evictable_s())
         self._wanted: dict[CachedDirectory, bool] = {}
+        self._runs: dict[Job, bool] = {}
 
     def treat(self, path: bytes) -> bool:
         """Remove or note the copy at a path. Returns whether it stays, still outdated.
@@ -69,7 +71,7 @@ class OutdatedSiblings:
         return False
 
     def _is_wanted(self, path: bytes) -> bool:
-        """Whether a job may read a file, or the target of an alias. Resting claims count."""
+        """Whether a job may read a file, or the target of an alias."""
         disk, user = self._disk, self._user
         showing = (cached for cached in disk.covering(user, path) if cached.shows(path))
         if any(map(self._is_wanted_directory, showing)):
@@ -80,10 +82,22 @@ class OutdatedSiblings:
             version_id = disk.editor.replica_at(path, files.status(path))
         if disk.replicas.hooks.job_start_s is not None:  # a job's own cache has no claims
             return bool(version_id and self._stays.why([version_id])[version_id].reasons)
-        return any(disk.claims.jobs_on([user.uid], key) for key in disk.claim_keys(user, path))
+        claimants = (disk.claims.jobs_on([user.uid], key) for key in disk.claim_keys(user, path))
+        return any(map(self._any_runs, claimants))
+
+    def _any_runs(self, jobs: set[Job]) -> bool:
+        """Whether one of these jobs has a process. Each is examined once, since that is slow."""
+        if unknown := jobs - self._runs.keys():
+            running = self._disk.claims.running_among(unknown)
+            self._runs |= {job: job in running for job in unknown}
+        return any(self._runs[job] for job in jobs)
 
     def _is_wanted_directory(self, cached: CachedDirectory) -> bool:
-        """Whether anything keeps a directory, or a job that is between two steps has it."""
+        """Whether anything keeps a directory, or a job that is between two steps has it.
+
+        Less is needed than for a single file. A job fails if that is missing, but it would list a
+        directory with holes and notice nothing.
+        """
         if cached not in self._wanted:
             disk, key = self._disk, cached.record.directory_id
             self._wanted[cached] = bool(

@@ -26,7 +26,7 @@ WANTED = {*KEPT, Treatment.REMOVE_UNWANTED}
 # The treatments after which a copy stays.
 KEEPERS = {
     "nothing": KEPT,
-    "resting job": WANTED,
+    "resting job": KEPT,
     "earlier job of this cache": KEPT,
     "old directory": KEPT,
     "running job": WANTED,
