@@ -134,6 +134,15 @@ class HungMount(TypedDict):
     hung_s: float  # for how long the oldest of them has hung
 
 
+class StuckProcess(TypedDict):
+    """A process that waits in the kernel, so that the daemon cannot see which files it maps."""
+
+    pid: int  # its process id
+    user: str  # its owner
+    program: str  # the short name of its program
+    stuck_s: float  # for how long the daemon has been waiting for it
+
+
 class Totals(TypedDict):
     """A daemon's counters since its start."""
 
@@ -168,6 +177,8 @@ class Node(TrackerSession):
     downloads: list[Download]  # its running downloads
     directory_downloads: list[DirectoryDownload]  # the directories that it is caching
     hung: list[HungMount]  # the file servers whose mounts hang
+    # the processes that it cannot examine; only your own unless you are an admin
+    stuck_processes: list[StuckProcess]
     key_tags: list[str]  # the fingerprints of its cluster secrets
     encryption: Encryption  # its setting ``cluster.encryption``
     # its authenticated connections so far: ``encrypted``, ``plain`` and ``refused``

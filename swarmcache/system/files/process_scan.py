@@ -151,9 +151,12 @@ def _files_of(process: str, *, descriptors: bool) -> _Files:
         if descriptors:
             files.paths.update(path for _, path in procfs.descriptors_of(process))
             whole = True
-    for file_id, path in procfs.mapped_files(process):
-        files.mapped.add(file_id)
-        files.paths.add(path)
+    try:
+        for file_id, path in procfs.mapped_files(process):
+            files.mapped.add(file_id)
+            files.paths.add(path)
+    except TimeoutError:  # the process is stuck; its descriptors still count
+        whole = False
     if mark is not None and whole:
         _at_rest[process] = files
     return files

@@ -69,7 +69,7 @@ from swarmcache.tools.doctor.findings import (
     error_finding,
     name_list,
 )
-from swarmcache.tools.doctor.use_checks import check_fallbacks, check_pins
+from swarmcache.tools.doctor.use_checks import check_fallbacks, check_pins, check_stuck_processes
 from swarmcache.values.file_servers import file_server_of
 from swarmcache.values.locations import NO_JOB, is_swarm_socket, job_of, swarm_prefix
 from swarmcache.values.path_expansion import expand_path
@@ -165,6 +165,7 @@ def _check_node(config: Config, client: BaseClient, status: Document) -> Found:
     yield from check_ports(status)
     yield from check_connections(status["node"], status.get("cluster"))
     yield from check_fallbacks(status["node"], status.get("cluster"))
+    yield from check_stuck_processes(status["node"])
     yield from check_pins(client, status["node"])
 
 

@@ -1,4 +1,4 @@
-"""Checks of how the caches serve their jobs: recent fallbacks, and pins without an original."""
+"""Checks of how the caches serve their jobs: fallbacks, stuck processes, and orphaned pins."""
 
 from __future__ import annotations
 
@@ -99,6 +99,18 @@ def check_fallbacks(node: Node | None, cluster: Cluster | None) -> Found:
 def _what_stays(usages: list[Mapping[str, int]]) -> str:
     text = kept_text(sum(map(Counter, usages), Counter[str]()))
     return f"; in those caches {text}" if text else ""
+
+
+def check_stuck_processes(node: Node) -> Found:
+    """Warn of the processes that the daemon cannot examine. It tells a user only of their own."""
+    if processes := node.get("stuck_processes"):
+        longest_s = max(each["stuck_s"] for each in processes)
+        yield Caution(
+            f"these processes have been stuck in the kernel for up to {longest_s:.0f} s, probably"
+            " at a file server that hangs; the daemon cannot see which copies they map or name",
+            name_list(f"{each['pid']} ({each['program']} of {each['user']})" for each in processes),
+            "check the file servers that they use, or end them",
+        )
 
 
 def check_pins(client: BaseClient, node: Node) -> Found:

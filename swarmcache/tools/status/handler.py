@@ -95,10 +95,11 @@ class StatusHandler:
         users = {each.interest.user for each in self._context.state.running_downloads()}
         users |= {download.user for download in self._context.directory_downloads.distinct()}
         users |= {user for user, _ in self._maintenance.usage.latest}
+        users |= {process.user for process in self._context.process_reader.stuck()}
         return connection.user.name if connection.user.name in users else ""
 
     def _redact(self, answer: NodeStatus | Failed, owner: str | None) -> NodeStatus | Failed:
-        """Hide other users' paths and usage, and the settings, unless ``owner`` is None."""
+        """Hide other users' paths, usage and processes, and the settings, from a plain user."""
         if owner is None or isinstance(answer, Failed):
             return answer
         node = answer.node | {"downloads": self._downloads(owner), "settings": None}
@@ -106,6 +107,7 @@ class StatusHandler:
         node["usage_by_user"] = {
             user: usage for user, usage in node["usage_by_user"].items() if user == owner
         }
+        node["stuck_processes"] = [it for it in node["stuck_processes"] if it["user"] == owner]
         if node["shortage"]:
             node["shortage"] = node["shortage"] | {"users": ""}
         return NodeStatus(
@@ -141,6 +143,7 @@ class StatusHandler:
             "downloads": self._downloads(None),
             "directory_downloads": self._directory_downloads(None),
             "hung": msgspec.to_builtins(context.state.session.hung_mounts(now_s())),
+            "stuck_processes": self._stuck_processes(),
             "key_tags": context.keyring.tags(),
             "encryption": context.keyring.encryption,
             "connections": dict(context.keyring.connections),
@@ -151,6 +154,17 @@ class StatusHandler:
             "directories": msgspec.to_builtins(directories),
             "settings": self._settings,
         }
+
+    def _stuck_processes(self) -> list[doc.StuckProcess]:
+        return [
+            {
+                "pid": process.pid,
+                "user": process.user,
+                "program": process.program,
+                "stuck_s": round(now_s() - process.since_s, 3),
+            }
+            for process in self._context.process_reader.stuck()
+        ]
 
     def _downloads(self, owner: str | None) -> list[doc.Download]:
         return [self._download(each, owner) for each in self._context.state.running_downloads()]

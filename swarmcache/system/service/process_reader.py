@@ -1,0 +1,104 @@
+"""Reads ``maps``, ``environ`` and ``cmdline`` of other processes with a time limit.
+
+Example: a program maps a file while its file server hangs. It then waits in the kernel with the
+lock of its memory, and every reader of those three files waits for that lock, as ``ps`` does. Such
+a process is *stuck*. The read is left to its thread, and the caller goes on without the file.
+
+Invariant: a stuck process is not read again until the read that waits for it has returned.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import threading
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from typing import NamedTuple
+
+from swarmcache.errors import NoThread
+from swarmcache.system import procfs
+from swarmcache.system.clock import now_s
+from swarmcache.system.service.executor import BulkheadPool
+from swarmcache.values.path_expansion import user_name
+
+log = logging.getLogger(__name__)
+
+# A read takes well below a millisecond.
+READ_MAX_S = 1.0
+# Once a process of a user is stuck, others often are too, such as all workers of a data loader.
+FURTHER_READ_MAX_S = 0.1
+# Each keeps a thread. Beyond this number, none of that user's processes is read.
+STUCK_PER_USER_MAX = 64
+
+
+class StuckProcess(NamedTuple):
+    """A process for which a read has been waiting since ``since_s``."""
+
+    pid: int
+    uid: int
+    user: str
+    program: str
+    since_s: float
+
+
+class ProcessReader:
+    """The time-limited reads of one daemon; see ``procfs.reading_memory_with``. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._threads = BulkheadPool("proc", STUCK_PER_USER_MAX, STUCK_PER_USER_MAX)
+        self._lock = threading.Lock()
+        self._stuck: dict[int, StuckProcess] = {}  # by pid
+
+    def close(self) -> None:
+        """End the threads, without waiting for stuck processes."""
+        self._threads.close(0.0)
+
+    def stuck(self) -> list[StuckProcess]:
+        with self._lock:
+            return sorted(self._stuck.values())
+
+    def read(self, pid: int, name: str) -> bytes:
+        """The content of /proc/PID/NAME. Raises TimeoutError, or another OSError."""
+        path, uid = f"/proc/{pid}/{name}", procfs.owner_of(pid)
+        if uid is None:
+            raise ProcessLookupError(errno.ESRCH, "the process has ended", path)
+
+        began_s, limit_s = now_s(), self._limit_s(pid, uid)
+        try:
+            reading = self._threads.submit(uid, None, procfs.read_file, path)
+        except NoThread:  # skipping all processes would let eviction take what they use
+            return procfs.read_file(path)
+
+        with suppress(TimeoutError, CancelledError):
+            return reading.result(limit_s)
+        if not reading.cancel():
+            self._note_stuck(pid, uid, began_s, reading)
+        raise TimeoutError(f"{path} does not answer")
+
+    def _limit_s(self, pid: int, uid: int) -> float:
+        """How long to wait for a process. Raises TimeoutError if it is not to be read."""
+        stuck_pids = [each.pid for each in self.stuck() if each.uid == uid]
+        if pid in stuck_pids or len(stuck_pids) >= STUCK_PER_USER_MAX:
+            raise TimeoutError(f"process {pid} is skipped")
+        return FURTHER_READ_MAX_S if stuck_pids else READ_MAX_S
+
+    def _note_stuck(self, pid: int, uid: int, since_s: float, reading: Future[bytes]) -> None:
+        """Count a process as stuck until ``reading`` ends."""
+        process = StuckProcess(pid, uid, user_name(uid), procfs.program_of(pid), since_s)
+        with self._lock:
+            if self._stuck.setdefault(pid, process) is not process:
+                return  # another thread has read it at the same time
+
+        log.warning(
+            "process %d (%r) of %s is stuck in the kernel, probably at a file server that hangs;"
+            " going on without its mappings, command line and environment",
+            pid,
+            process.program,
+            process.user,
+        )
+        reading.add_done_callback(lambda _: self._forget(pid))
+
+    def _forget(self, pid: int) -> None:
+        with self._lock:
+            del self._stuck[pid]
