@@ -10,7 +10,7 @@ Invariant: the two directions of the table agree, and only a resting job loses c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Set
 from typing import NamedTuple
 
 # At about 300 bytes each. A directory, or a list of 1,000 files or more, is a single claim.
@@ -42,6 +42,7 @@ class ClaimTable:
     """The claims on one disk.
 
     ``changed``: the keys whose claims may have begun or ceased to count. The caller empties it.
+    ``revision`` grows whenever a claim begins or ceases to count.
     """
 
     def __init__(self) -> None:
@@ -49,6 +50,7 @@ class ClaimTable:
         self.anchors: dict[Job, set[Anchor]] = {}
         self.running: set[Job] = set()
         self.changed: set[bytes] = set()
+        self.revision = 0
         self._jobs: dict[bytes, list[Job]] = {}  # by key
         self._counts: Counter[int] = Counter()  # by uid
 
@@ -63,6 +65,7 @@ class ClaimTable:
             self._jobs.setdefault(key, []).append(job)
         claimed.update(new_keys)
         self._counts[job.uid] += len(new_keys)
+        self.revision += bool(new_keys)
         self.changed.update(keys)  # a known key may have a new version
         return new_keys
 
@@ -80,6 +83,11 @@ class ClaimTable:
             if job in self.keys and (job in running) != (job in self.running):
                 self.running ^= {job}
                 self.changed |= self.keys[job]
+                self.revision += 1
+
+    def size(self) -> int:
+        """The number of jobs and claims."""
+        return len(self.keys) + self._counts.total()
 
     def jobs_on(self, key: bytes) -> list[Job]:
         """The jobs of all users that have claimed a key, running or not."""
@@ -92,6 +100,7 @@ class ClaimTable:
             self.keys[job].remove(key)
             self._unlist(job, key)
             self.changed.add(key)
+            self.revision += 1
         return bool(jobs)
 
     def end(self, job: Job) -> bool:
@@ -100,6 +109,14 @@ class ClaimTable:
         for key in self.keys.pop(job, ()):
             self._unlist(job, key)
         return self.anchors.pop(job, None) is not None
+
+    def end_anchors(self, anchors: Set[Anchor]) -> set[Anchor]:
+        """Forget these anchors of all jobs. Returns those that were known."""
+        known: set[Anchor] = set()
+        for of_job in self.anchors.values():
+            known |= of_job & anchors
+            of_job.difference_update(anchors)
+        return known
 
     def _unlist(self, job: Job, key: bytes) -> None:
         self._counts[job.uid] -= 1

@@ -1,5 +1,7 @@
 """The journal of claims."""
 
+import random
+
 import pytest
 
 from swarmcache.directories.records import claims
@@ -45,3 +47,42 @@ def test_the_journal_goes_with_its_last_job(cache, journal):
     cache.flush()
 
     assert not journal.exists()
+
+
+def test_short_jobs_beside_a_large_one_only_append_until_half_is_obsolete(cache, journal):
+    table = cache.registry.claims
+    table.claim(JOB, [b"/%d" % number for number in range(100)])
+    sizes = [journal.stat().st_size]
+
+    with journal.open("rb") as first:
+        for number in range(30):
+            table.claim(short := Job(1002, session=number), [b"/small"], {number})
+            table.end([short], {number})
+            table.flush()
+            sizes.append(journal.stat().st_size)
+            if number == 20:
+                assert journal.read_bytes() == first.read()
+
+    assert sizes[-1] < max(sizes)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_restart_finds_the_claims_of_the_last_flush(cache, journal, seed):
+    rng, table = random.Random(seed), cache.registry.claims
+    table.claim(JOB, [b"/%d" % number for number in range(20)])
+    for _ in range(60):
+        job, key, anchor = Job(rng.randrange(2), "7"), rng.choice([b"/x", b"/y"]), rng.randrange(3)
+        match rng.randrange(7):
+            case 0:
+                table.release([job.uid], key)
+            case 1:
+                table.end([job])
+            case 2:
+                table.end([], {anchor})
+            case 3:
+                table.flush()
+                restarted = Claims(cache.store)
+                assert restarted.jobs() == table.jobs()
+                assert all(restarted.keys_of(it) == table.keys_of(it) for it in table.jobs())
+            case _:
+                table.claim(job, [key], {anchor})
