@@ -48,6 +48,7 @@ class BackgroundRounds:
         self._working_on, self._done = {}, {}  # a round's number, by the task of each loop
         for name in PAUSES:
             replace(maintenance, name, _UntilNextRound(pause_max_s or math.inf))
+        replace(maintenance, "WATCH_JOBS_PAUSE_FACTOR", 0)
 
     async def _sleep(self, delay_s, result=None):
         task = asyncio.current_task()

@@ -101,6 +101,7 @@ class TightDisk:
 
         replace(maintenance, "KEEP_LIMITS_S", 0.1)
         replace(maintenance, "WATCH_JOBS_S", 0.1)
+        replace(maintenance, "WATCH_JOBS_PAUSE_FACTOR", 0)
         replace(files, "SYNC_PAUSE_S", 0.0)
         # Or the end of this time would hide what a cancelled download fails to release.
         replace(cancellations, "CANCELLED_OPEN_S", 3600.0)

@@ -3,6 +3,9 @@
 A process belongs to a scheduler's job if its environment names that job. But ``setproctitle``
 overwrites the environment in /proc, so the *anchors* of the job's clients count too: their process
 groups, and the cgroup that the scheduler has made for the job.
+
+An interactive shell makes a job run only in that cgroup, as under ``srun --pty bash``, where it
+ends with the job. A login, or the shell of ``salloc``, may stay open for weeks.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping, Set
 from contextlib import suppress
+from typing import NamedTuple
 
 from swarmcache.engine.logic.claims import Anchor, Job
 from swarmcache.system import procfs
@@ -45,41 +49,65 @@ def ended_groups(anchors: Iterable[Anchor]) -> set[Anchor]:
 
 
 def is_witness(pid: int, job: Job, anchors: Set[Anchor]) -> bool:
-    """Whether a process shows that a job runs."""
+    """Whether a process that has shown that a job runs still does so."""
     process = procfs.read_process(pid)
-    if process is None or process.is_interactive_shell:
+    if process is None:
         return False
     if not job.scheduler_id:
-        return process.session == job.session
-    is_named = job.scheduler_id in jobs_of(process.environ)
-    return is_named or not anchors.isdisjoint(anchors_of(process.pid))
+        return process.session == job.session and _counts(process, process.session)
+
+    ties = _marks_of(process) & {job.scheduler_id, *anchors}
+    if process.is_stuck:  # its environment is unreadable, but it has not left its job
+        ties.add(job.scheduler_id)
+    return any(_counts(process, mark) for mark in ties)
 
 
-def find(jobs: Mapping[Job, Set[Anchor]], *, even_shells: bool) -> dict[Job, int]:
-    """A process of each of these jobs that has one. Raises LocalError."""
-    found: dict[Job, int] = {}
+def _marks_of(process: procfs.Process) -> set[Anchor]:
+    """All that can tie a process to a scheduler's job: the ids of jobs, and its anchors."""
+    return {*jobs_of(process.environ), *anchors_of(process.pid)}
 
-    def note(process: procfs.Process | None, its_jobs: Iterable[Job]) -> None:
-        if process and (even_shells or not process.is_interactive_shell):
-            for job in its_jobs:
-                found.setdefault(job, process.pid)
 
-    by_mark: dict[tuple[int, Anchor], list[Job]] = {}  # by uid, and anchor or scheduler's id
+def _counts(process: procfs.Process, mark: Anchor) -> bool:
+    """Whether a process makes the job run to which this mark ties it."""
+    is_cgroup = isinstance(mark, str) and mark.startswith("/")
+    return is_cgroup or not process.is_interactive_shell
+
+
+class Found(NamedTuple):
+    """``running`` has a process of each job that runs. ``present`` adds those with only a shell."""
+
+    running: dict[Job, int]
+    present: set[Job]
+
+
+def find(jobs: Mapping[Job, Set[Anchor]]) -> Found:
+    """Look for the processes of these jobs, in one pass for all users. Raises LocalError."""
+    by_mark: dict[tuple[int | None, Anchor], list[Job]] = {}  # by uid, and anchor or job id
     by_session: dict[int, list[Job]] = {}
     for job, anchors in jobs.items():
-        for mark in (job.scheduler_id, *anchors) if job.scheduler_id else ():
-            by_mark.setdefault((job.uid, mark), []).append(job)
-        if not job.scheduler_id:
+        if job.scheduler_id:
+            for mark in (job.scheduler_id, *anchors):
+                by_mark.setdefault((job.uid, mark), []).append(job)
+        else:
             by_session.setdefault(job.session, []).append(job)
+    uids = {uid for uid, _ in by_mark}
+
+    found = Found({}, set())
+
+    def note(process: procfs.Process, mark: Anchor, its_jobs: Iterable[Job]) -> None:
+        for job in its_jobs:
+            found.present.add(job)
+            if _counts(process, mark):
+                found.running.setdefault(job, process.pid)
 
     with disk_errors("list the processes"):
-        for uid in {uid for uid, _ in by_mark}:
-            for process in procfs.processes_of(uid):
-                for mark in (*jobs_of(process.environ), *anchors_of(process.pid)):
-                    note(process, by_mark.get((uid, mark), ()))
-
-        for pid in procfs.process_ids() if by_session else ():
-            with suppress(OSError):
-                if of_session := by_session.get(os.getsid(pid)):
-                    note(procfs.read_process(pid), of_session)
+        pids = procfs.process_ids() if jobs else []
+    for pid in pids:
+        with suppress(OSError):  # it has ended
+            of_session = by_session.get(os.getsid(pid), ())
+            uid = procfs.owner_of(pid) if uids else None
+            if (of_session or uid in uids) and (process := procfs.read_process(pid)):
+                note(process, process.session, of_session)
+                for mark in _marks_of(process) if uid in uids else ():
+                    note(process, mark, by_mark.get((uid, mark), ()))
     return found

@@ -6,8 +6,12 @@ import subprocess
 import pytest
 
 from swarmcache.engine.daemon.local import job_processes
+from swarmcache.engine.daemon.local.jobs import Jobs
 from swarmcache.engine.logic.claims import Job
 from swarmcache.system import procfs
+from tests.support.directories.cached_trees import open_cache
+
+__all__ = ["open_cache"]  # fixture
 
 JOB = Job(os.geteuid(), f"{os.getpid()}7")
 SLURM = "/system.slice/slurmstepd.scope"
@@ -46,7 +50,7 @@ def test_a_process_belongs_to_a_job_by_its_environment_or_an_anchor(monkeypatch,
         monkeypatch.setattr(procfs, "cgroups_of", lambda pid: ["/job/step_1"] * (pid == cat.pid))
         anchors = {"group": {cat.pid}, "cgroup": {"/job"}}.get(tie, set())
 
-        found = job_processes.find({JOB: anchors}, even_shells=False)
+        found = job_processes.find({JOB: anchors}).running
 
         assert found == ({JOB: cat.pid} if tie else {})
         assert job_processes.is_witness(cat.pid, JOB, anchors) == bool(tie)
@@ -69,18 +73,18 @@ def processes(monkeypatch):
     monkeypatch.setattr(procfs, "cgroups_of", lambda _: [])
     for name in ("getsid", "getpgid"):
         monkeypatch.setattr(os, name, lambda pid: pid)
+    return found
 
 
-@pytest.mark.parametrize("even_shells", [False, True])
-def test_one_search_finds_the_jobs_and_sessions_of_all_users(processes, even_shells):
+def test_one_search_finds_the_jobs_and_sessions_of_all_users(processes):
     shell, ended = Job(1, session=11), Job(1, session=10)
     running = {Job(1, "1"): 12, Job(2, "2"): 13, Job(1, session=12): 12, Job(2, session=12): 12}
     jobs = {job: set() for job in (ended, shell, *running, Job(1, "2"))}
     jobs[Job(2, "3")], running[Job(2, "3")] = {13}, 13  # by its process group
 
-    found = job_processes.find(jobs, even_shells=even_shells)
+    found = job_processes.find(jobs)
 
-    assert found == running | ({shell: 11} if even_shells else {})
+    assert found == (running, {*running, shell})
 
 
 @pytest.mark.parametrize(
@@ -90,3 +94,40 @@ def test_one_search_finds_the_jobs_and_sessions_of_all_users(processes, even_she
 )
 def test_only_a_program_of_a_session_shows_that_it_runs(processes, pid, session, is_witness):
     assert job_processes.is_witness(pid, Job(1, session=session), set()) == is_witness
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "runs"),
+    [("/job_5/step_0", True), ("/job_6/step_0", False), ("/user.slice", False)],
+    ids=["srun --pty", "in another job", "salloc"],
+)
+def test_an_interactive_shell_counts_only_in_its_jobs_cgroup(processes, monkeypatch, cgroup, runs):
+    processes[11].environ["SLURM_JOB_ID"] = "5"
+    monkeypatch.setattr(procfs, "cgroups_of", lambda pid: [cgroup] * (pid == 11))
+    job, anchors = Job(1, "5"), {11, "/job_5"}
+
+    assert job_processes.find({job: anchors}) == ({job: 11} if runs else {}, {job})
+    assert job_processes.is_witness(11, job, anchors) == runs
+
+
+def test_a_process_that_gets_stuck_still_shows_that_its_job_runs(processes):
+    processes[12] = procfs.Process(12, 12, 0, {}, is_stuck=True)
+
+    assert job_processes.is_witness(12, Job(1, "1"), set())
+
+
+def test_a_round_reads_each_process_once_and_forgets_only_absent_jobs(
+    processes, monkeypatch, open_cache
+):
+    cache, read = open_cache(), []
+    jobs = Jobs(cache, pause_max_s=0.0)
+    cache.hooks.running_among = jobs.running_among
+    shell, ended = Job(1, session=11), [Job(1, "8"), Job(2, "9"), Job(1, session=10)]
+    for job in (shell, *ended):
+        cache.disks.all[0].registry.claims.claim(job, [b"/a"])
+    monkeypatch.setattr(procfs, "read_process", lambda pid: read.append(pid) or processes[pid])
+
+    assert jobs.drop_ended()
+
+    assert read == list(processes)
+    assert cache.claiming_jobs().keys() == {shell}
