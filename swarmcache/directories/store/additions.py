@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from enum import Enum
 from itertools import filterfalse
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
@@ -41,6 +42,14 @@ QUIET_SHARE = 0.25
 PAUSE_MAX_S = 600.0
 
 
+class Recount(Enum):
+    """Which copies to walk."""
+
+    ALL = "also those that have long been quiet"
+    DUE = "those whose pause is over"
+    WITH_ADDITIONS = "those whose charge may have fallen"
+
+
 @dataclass(frozen=True, slots=True)
 class _Counted:
     """When a copy was last counted, and when the result last changed."""
@@ -60,11 +69,8 @@ class Additions:
         self._counted: dict[CachedDirectory, _Counted] = {}  # least recently counted first
         self._walk: _Walk | None = None
 
-    def count(self, *, even_quiet: bool) -> None:
-        """Update the charges of some copies, least recently counted first. Raises DiskFailed.
-
-        ``even_quiet``: include the copies that are not yet due for another count.
-        """
+    def count(self, which: Recount) -> None:
+        """Update the charges of some copies, least recently counted first. Raises DiskFailed."""
         if not self._lock.acquire(blocking=False):
             return
         try:
@@ -72,7 +78,7 @@ class Additions:
             self._tokens = min(TOKENS_MAX, self._tokens + (now_s - self._filled_s) * TOKENS_PER_S)
             self._filled_s = now_s
 
-            due = (cached for cached in self._in_order() if even_quiet or self._is_due(cached))
+            due = self._selected(which)
             while self._tokens > 0:
                 walk, self._walk = self._walk, None
                 if walk is None and (cached := next(due, None)):
@@ -86,6 +92,16 @@ class Additions:
             log.warning("%s", error)
         finally:
             self._lock.release()
+
+    def _selected(self, which: Recount) -> Iterator[CachedDirectory]:
+        copies = self._in_order()
+        match which:
+            case Recount.ALL:
+                return iter(copies)
+            case Recount.DUE:
+                return filter(self._is_due, copies)
+            case Recount.WITH_ADDITIONS:
+                return (it for it in copies if it.record.added_bytes or it.record.added_inodes)
 
     def _in_order(self) -> list[CachedDirectory]:
         """All copies except the one being walked, least recently counted first."""

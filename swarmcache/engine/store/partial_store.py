@@ -143,8 +143,7 @@ class PartialStore:
             return attempt()
         except NoSpace as error:
             refusal = error
-        self._evictor.recount()
-        with self._eviction_lock:
+        with self._evictor.recounting_for(demand()), self._eviction_lock:
             # Under the lock, or ``excess_bytes`` could count the demand as used space.
             with self.account.taking_over(earmarks) as taken:
                 self.account.evicting_for = wanted = demand()
@@ -446,7 +445,8 @@ class PartialStore:
             spare_bytes = estimates.spare_bytes() + estimates.outdated_bytes(outdated)
             if missing_bytes > spare_bytes + estimates.yielded_bytes(rest):  # so evict none in vain
                 search = Search(self._registry, measure=account.missing_bytes(demand)[1])
-                raise refusals.refusal(search.kept(demand.user), evictor.why_young())
+                kept = search.kept(demand.user, evictor.last_look)
+                raise refusals.refusal(kept, evictor.why_young())
         try:
             evictor.lower_charge(demand, over_bytes, outdated)
         except NoSpace as error:

@@ -70,6 +70,7 @@ class Shortages:
                 continue
             logged_count, logged_s = count, now_s()
             try:
+                await self._usage.current()
                 shortage = await self.current()
             except LocalError as error:
                 log.error("jobs fall back for lack of room; cannot measure the cache: %s", error)
@@ -78,7 +79,10 @@ class Shortages:
                     log.warning("%(problem)s; %(users)s: %(remedy)s", shortage)
 
     async def current(self) -> Shortage | None:
-        """The fallbacks of the last ``RECENT_S``, if there were any. Raises LocalError."""
+        """The fallbacks of the last ``RECENT_S``, if there were any. Raises LocalError.
+
+        It takes the usage as last measured: an iterator asks for the status after each refusal.
+        """
         context, cache = self._context, self._context.cache
         recent = context.state.session.recent_fallbacks.counts(now_s())
         counts = {reason: recent[reason] for reason in REASONS if reason in recent}
@@ -88,7 +92,7 @@ class Shortages:
         binds = await context.on_all_disks(cache.min_free_binds, pool=context.threads.query)
         oldest_s = time.monotonic() - RECENT_S
         refused = {user for user, at_s in list(cache.hooks.refused_s.items()) if at_s > oldest_s}
-        return explain(counts, Room(await self._usage.current(), binds, refused))
+        return explain(counts, Room(self._usage.latest, binds, refused))
 
 
 def explain(counts: Mapping[str, int], room: Room) -> Shortage:

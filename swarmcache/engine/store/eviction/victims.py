@@ -27,6 +27,7 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import USES, Reason, Stays, Waiver, no_waiver
 from swarmcache.directories.views.daemon.view import tops_of_views
 from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
+from swarmcache.engine.store.eviction.kept_directories import LastLook, Question
 from swarmcache.engine.store.eviction.refusals import Kept
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
@@ -179,7 +180,7 @@ class Search:
             raise NoSpace("too many of these copies are pinned, claimed, in use or just used")
         return victims
 
-    def kept(self, user: str) -> Kept:
+    def kept(self, user: str, last_look: LastLook) -> Kept:
         """The node's usage as far as a refusal needs it, at a cost that no claim adds to.
 
         Each byte counts once, under the highest reason among the copies that have it.
@@ -192,22 +193,11 @@ class Search:
         own_keys = self._disk.claims.keys_of(asker.job) if asker else set()
         own_claimed_bytes = self._disk.claims.marks.marked_bytes(user, own_keys)
 
-        copies = {cached.directory_id: cached for cached in self._disk.all()}
-        stays = Stays(self._disk, self.newest_s, self.waiver).why(copies, self._in_use)
-        ranks: dict[CopyId, float] = {key: stay.reason for key, stay in stays.items()}
-        records = [cached.record for cached in copies.values()]
-        charges = self._disk.charges.of(records, lambda key: ranks.get(key, math.inf))
-        reasons: dict[CopyId, Reason] = {}
-        for (directory_id, cached), size in zip(copies.items(), charges, strict=True):
-            stay, record = stays[directory_id], cached.record
-            reason, added_bytes = stay.reason, min(record.added_bytes, size.size_bytes)
-            if reason:
-                sizes[USES[reason]] += size.size_bytes - added_bytes
-                sizes[Use.ADDED] += added_bytes
-            if reason is Reason.CLAIMED and asker and asker.job in stay.claimed_by:
-                own_claimed_bytes += size.size_bytes + record.large_bytes - added_bytes
-            for version_id in list(cached.kept):
-                reasons[version_id] = max(reason, reasons.get(version_id, reason))
+        question = Question(self.newest_s, self.waiver, self._in_use, asker and asker.job)
+        directories = last_look.at(self._disk, question)
+        sizes.update(directories.sizes)
+        own_claimed_bytes += directories.own_claimed_bytes
+        reasons = dict(directories.replica_reasons)
 
         # The other old replicas stay if they were found open, or for a hold.
         for key in self._in_use.union(self.old_held(old_count)):

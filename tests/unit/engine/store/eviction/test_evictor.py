@@ -19,6 +19,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store import partial_store
 from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.eviction.kept_directories import LastLook
 from swarmcache.engine.store.eviction.victims import Search
 from swarmcache.engine.store.index.cache_index import PAGE_ROWS, CacheIndex
 from swarmcache.engine.store.index.rows import Trust
@@ -566,6 +567,6 @@ def test_a_refusal_does_not_look_up_each_file_of_a_long_call(three, monkeypatch,
     rows, queries = cache.index._rows, []
     monkeypatch.setattr(cache.index, "_rows", lambda *query: queries.append(query) or rows(*query))
 
-    assert Search(cache.registry).kept("").sizes == {Use.IN_USE: stored_bytes}
+    assert Search(cache.registry).kept("", LastLook()).sizes == {Use.IN_USE: stored_bytes}
     assert cache.estimates.spare_bytes() == 2 * stored_bytes
     assert len(queries) < 20
