@@ -146,10 +146,27 @@ class Protection:
         to_evict: bool = True,
         look: ProcessScans | None = None,
     ) -> set[DirectoryId]:
-        """The copies among these that a process uses.
+        """The copies among these that a process uses, for a removal.
 
-        ``to_evict``: also count a mention in a command line or environment, the use of an enclosing
-        copy, and an open large file.
+        ``to_evict``: besides ``seen_in_use``, test each large file with a lease. That finds the
+        processes that /proc hides, but makes a job's open with ``O_NONBLOCK`` fail meanwhile.
+        """
+        asked = {key: cached for key in directory_ids if (cached := self._copies.get(key))}
+        used = self.seen_in_use(asked, to_evict=to_evict, look=look)
+        unseen = asked.keys() - used if to_evict else ()
+        return used | {key for key in unseen if self._has_open_large_file(asked[key])}
+
+    def seen_in_use(
+        self,
+        directory_ids: Iterable[DirectoryId],
+        *,
+        to_evict: bool = True,
+        look: ProcessScans | None = None,
+    ) -> set[DirectoryId]:
+        """The copies among these that /proc shows in use. It disturbs no job, so listings use it.
+
+        ``to_evict``: also count a mention in a command line or environment, and the use of an
+        enclosing copy.
 
         Calls with the same ``look``, which begins empty, share their scans of /proc.
         """
@@ -163,11 +180,7 @@ class Protection:
         if not to_evict:
             return used.intersection(asked)
 
-        return {
-            key
-            for key, cached in asked.items()
-            if key in used or self._is_within(cached, used) or self._has_open_large_file(cached)
-        }
+        return {key for key, it in asked.items() if key in used or self._is_within(it, used)}
 
     def _used_copies(
         self, asked: Collection[CachedDirectory], look: ProcessScans, *, named: bool

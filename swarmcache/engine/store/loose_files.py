@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
@@ -19,6 +19,8 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.trash import TRASH_PREFIX
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.disk_set import DiskSet
 from swarmcache.engine.store.space import allocated_bytes
 from swarmcache.errors import DiskFailed
 from swarmcache.system.files.disk_calls import disk_errors
@@ -41,6 +43,18 @@ def count_loose_files(disks: Sequence[Registry]) -> Iterator[None]:
             for user in users:
                 yield from _Walk(disk, user, usage).steps()
             disk.loose = usage
+
+
+def loose_state_of(disks: DiskSet) -> Hashable:
+    """A value that changes when copies or jobs come or go, as loose files then mostly do.
+
+    Raises LocalError.
+    """
+
+    def state(disk: CacheDir) -> Hashable:
+        return disk.index.totals(), len(disk.registry.all()), disk.registry.claims.revision
+
+    return tuple(disks.ask(state))
 
 
 class _Walk:

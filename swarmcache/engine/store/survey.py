@@ -41,7 +41,7 @@ class Survey:
 
     def _examine_directories(self, disk: CacheDir) -> None:
         copies = {cached.record.directory_id: cached for cached in disk.registry.all()}
-        in_use = disk.registry.protection.in_use(copies)
+        in_use = disk.registry.protection.seen_in_use(copies)
         stays = Stays(disk.registry, disk.store.newest_evictable_s()).why(copies, in_use)
         for key, cached in copies.items():
             self._of_directories[key] = self._keeping(stays[key], [cached.record.user])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Hashable
 from contextlib import suppress
 
 from swarmcache.directories.store.stays import USES, Reason, Stay, Stays
@@ -42,6 +42,33 @@ def measure_usage(disks: DiskSet) -> UsageByUser:
     return +tally.usage
 
 
+def state_of(disks: DiskSet) -> Hashable:
+    """A value that changes with what ``measure_usage`` adds up, at a small part of its cost.
+
+    It misses what no record tells: that a copy has grown old, or that a process has opened it.
+    Raises LocalError.
+    """
+    return tuple(disks.ask(_state_of_disk))
+
+
+def _state_of_disk(disk: CacheDir) -> Hashable:
+    registry = disk.registry
+    directories = tuple(
+        (cached.directory_id, cached.busy, cached.record.used_s, *cached.record.pinned_by)
+        for cached in registry.all()
+    )
+    return (
+        disk.index.database.changed_rows,
+        hash(directories),
+        registry.claims.revision,
+        hash(frozenset(disk.store.hooks.holders.copy())),
+        disk.account.reserved_bytes(),
+        len(disk.partials.open),
+        tuple(disk.account.directory_usage()),
+        frozenset(registry.loose.items()),
+    )
+
+
 class _Tally:
     def __init__(self, disks: DiskSet) -> None:
         self.usage = UsageByUser()
@@ -52,7 +79,7 @@ class _Tally:
         registry = disk.registry
         registry.claims.review()
         copies = {cached.record.directory_id: cached for cached in registry.all()}
-        in_use = registry.protection.in_use(copies)
+        in_use = registry.protection.seen_in_use(copies)
         stays = Stays(registry, disk.store.newest_evictable_s()).why(copies, in_use)
 
         for summary in disk.remover.directories.summaries():

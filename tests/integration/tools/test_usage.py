@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tarfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -213,3 +214,45 @@ def test_a_pinned_directory_counts_for_the_user_who_has_pinned_it(node, top):
         return {user: in_mib(usage) for user, usage in users.items() if in_mib(usage)}
 
     wait_for(pinned, {"root": {"pinned": 3}})
+
+
+def test_a_pin_shows_in_the_usage_although_nobody_asks_for_a_measurement(node, top):
+    put(top / "sources/data/file", MIB)
+    node.get(top / "sources/data")
+    wait_for(lambda: in_mib(node.status()["node"]["usage"]), {"idle": 1})
+
+    assert node.run("pin", top / "sources/data").returncode == 0
+
+    wait_for(lambda: in_mib(node.status()["node"]["usage"]), {"pinned": 1})
+
+
+# A daemon whose reads of one process never return, as if that waited for a file server in mmap.
+WITH_STUCK_PROCESS = """
+import runpy, sys, threading
+from swarmcache.system import procfs
+read_file, pid = procfs.read_file, sys.argv.pop(1)
+blocking = [f"/proc/{pid}/{name}" for name in ("maps", "environ", "cmdline")]
+procfs.read_file = lambda path: threading.Event().wait() if path in blocking else read_file(path)
+runpy.run_module("swarmcache", run_name="__main__")
+"""
+
+
+@needs_root
+def test_a_stuck_process_stops_no_command_and_is_named_to_root_and_its_owner(top):
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, user=ANN) as cat,
+        LocalDaemons(top) as daemons,
+    ):
+        daemons.start_tracker()
+        command = [sys.executable, "-c", WITH_STUCK_PROCESS, str(cat.pid)]
+        settings = f'[file_servers.nfs]\npaths = ["{top}/sources"]\n[cache]\nmin_free = 0\n'
+        node = daemons.start_daemon("a", settings, command=command)
+        node.get(put(top / "sources/data/file", 10).parent)
+
+        assert node.listed("--directories")
+
+        def is_told(uid):
+            return f"{cat.pid} (cat of {ANN})" in node.run("doctor", uid=uid).stdout.decode()
+
+        assert [is_told(uid) for uid in (None, ANN, BEN)] == [True, True, False]
+        assert f"process {cat.pid} ('cat') of {ANN} is stuck" in node.said()

@@ -1,30 +1,35 @@
-"""Keeps the usage of the node's cache current, for ``status``, ``doctor`` and the tracker."""
+"""Keeps the usage of the node's cache current, for ``status``, ``doctor`` and the tracker.
+
+It takes two measurements: a walk that counts the loose files, and the sum of the records, which
+includes the walk's last result. ``logic/pacing.py`` says when each is repeated.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
+from collections.abc import Awaitable, Callable, Hashable
 
 from swarmcache.engine.daemon.context import Context
-from swarmcache.engine.store.loose_files import count_loose_files
-from swarmcache.engine.store.usage import measure_usage
+from swarmcache.engine.logic.pacing import Pacing
+from swarmcache.engine.store.disk_set import DiskSet
+from swarmcache.engine.store.loose_files import count_loose_files, loose_state_of
+from swarmcache.engine.store.usage import measure_usage, state_of
 from swarmcache.errors import LocalError
 from swarmcache.system.clock import now_s
 from swarmcache.values.usage import UsageByUser
 
 log = logging.getLogger(__name__)
 
-# Between two measurements lie at least this time, and this multiple of the last one's CPU time.
-PAUSE_MIN_S = 5.0
+POLL_S = 2.0  # between two looks for a change
+# While the cache keeps changing, the sum takes 1 % of a core.
 PAUSE_FACTOR = 100
-# A request begins a measurement sooner, and waits this long for it.
-REQUEST_WAIT_MAX_S = 2.0
-REQUEST_PAUSE_FACTOR = 4
-# With its pauses, the walk takes a few percent of a core while it lasts.
+# The walk's cost includes the pauses between its steps, so it takes less than that.
 STEP_PAUSE_S = 0.05
-WALK_PAUSE_FACTOR = 10
+WALK_PAUSE_FACTOR = 30
+# A request waits this long for both measurements, and half as long for the walk.
+REQUEST_WAIT_MAX_S = 2.0
 
 
 class UsageMeter:
@@ -33,67 +38,98 @@ class UsageMeter:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.latest = UsageByUser()
-        self._measuring: asyncio.Task[None] | None = None
-        self._began_s = self._measured_s = -math.inf
-        self._cpu_s = 0.0
+        self._walk = _Repeated(context, loose_state_of, self._count_loose, WALK_PAUSE_FACTOR)
+        self._sum = _Repeated(context, state_of, self._add_up, PAUSE_FACTOR)
 
     async def current(self) -> UsageByUser:
-        """The usage, measured now if that is quick, and otherwise as last measured.
-
-        Millions of files take long. So can /proc, if a process has mapped a file of a hung server.
-        """
-        self._measure_after(REQUEST_PAUSE_FACTOR)
-        left_s = self._began_s + REQUEST_WAIT_MAX_S - now_s()
-        if self._measuring is not None and left_s > 0:
-            await asyncio.wait([self._measuring], timeout=left_s)
+        """The usage, measured now if that is quick, and otherwise as last measured."""
+        began_s = now_s()
+        await self._walk.request(REQUEST_WAIT_MAX_S / 2)
+        await self._sum.request(REQUEST_WAIT_MAX_S - (now_s() - began_s))
         return self.latest
 
     def invalidate(self) -> None:
         """Make a measurement due, after a command has removed many copies."""
-        self._measured_s = -math.inf
+        self._sum.pacing.invalidate()
 
-    async def watch_records(self) -> None:
+    async def watch(self) -> None:
+        """Measure after each change, and now and then without one."""
         while True:
-            await asyncio.sleep(PAUSE_MIN_S)
-            self._measure_after(PAUSE_FACTOR)
+            await asyncio.sleep(POLL_S)
+            await self._walk.begin_if_due()
+            await self._sum.begin_if_due()
 
-    def _measure_after(self, pause_factor: float) -> None:
-        """Begin a measurement, unless one runs or has ended too recently."""
-        is_due = now_s() >= self._measured_s + pause_factor * self._cpu_s
-        if is_due and self._measuring is None:
-            self._began_s = now_s()
-            self._measuring = self._context.spawn(self._measure())
-
-    async def _measure(self) -> None:
+    async def _add_up(self) -> float:
         context = self._context
-        try:
-            self.latest = await context.on_all_disks(self._measure_now, pool=context.threads.query)
-        except LocalError as error:
-            log.error("cannot measure the cache: %s", error)
-        finally:
-            self._measuring, self._measured_s = None, now_s()
 
-    def _measure_now(self) -> UsageByUser:
-        """Runs in a thread. Raises LocalError."""
-        began_s = time.thread_time()
-        usage = measure_usage(self._context.cache.disks)
-        self._cpu_s = time.thread_time() - began_s
-        return usage
+        def measure() -> tuple[UsageByUser, float]:
+            began_s = time.thread_time()
+            return measure_usage(context.cache.disks), time.thread_time() - began_s
 
-    async def watch_loose_files(self) -> None:
-        pause_s = PAUSE_MIN_S
-        while True:
-            await asyncio.sleep(pause_s)
-            began_s = now_s()
-            try:
-                await self._walk()
-            except LocalError as error:
-                log.error("cannot measure the users' directories: %s", error)
-            pause_s = max(PAUSE_MIN_S, WALK_PAUSE_FACTOR * (now_s() - began_s))
+        self.latest, cpu_s = await context.on_all_disks(measure, pool=context.threads.query)
+        return cpu_s
 
-    async def _walk(self) -> None:
+    async def _count_loose(self) -> float:
+        began_s = now_s()
         steps = count_loose_files(self._context.cache.trees.disks())
         while True:
             if await self._context.on_all_disks(next, steps, "done"):
-                return
+                return now_s() - began_s
             await asyncio.sleep(STEP_PAUSE_S)
+
+
+class _Repeated:
+    """One of the measurements, of which only one runs at a time.
+
+    ``state_of``: see ``Pacing``. ``measure`` returns its cost in seconds. Both raise LocalError.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        state_of: Callable[[DiskSet], Hashable],
+        measure: Callable[[], Awaitable[float]],
+        pause_factor: float,
+    ) -> None:
+        self.pacing = Pacing(pause_factor)
+        self._context = context
+        self._state_of = state_of
+        self._measure = measure
+        self._running: asyncio.Task[None] | None = None
+        self._began_s = 0.0
+
+    async def request(self, duration_max_s: float) -> None:
+        """Measure if the pacing allows it. Wait until the measurement has taken this long."""
+        if self.pacing.allows_request(now_s()):
+            self._begin()
+        left_s = self._began_s + duration_max_s - now_s()
+        if self._running is not None and left_s > 0:
+            await asyncio.wait([self._running], timeout=left_s)
+
+    async def begin_if_due(self) -> None:
+        try:
+            if self._running is None and self.pacing.is_due(await self._state(), now_s()):
+                self._begin()
+        except LocalError as error:
+            log.error("cannot look for changes in the cache: %s", error)
+
+    def _begin(self) -> None:
+        if self._running is None:
+            self._began_s = now_s()
+            self._running = self._context.spawn(self._run())
+
+    async def _run(self) -> None:
+        try:
+            state = await self._state()
+            cost_s = await self._measure()
+            self.pacing.measured(state, cost_s, now_s())
+        except LocalError as error:
+            log.error("cannot measure the cache: %s", error)
+            self.pacing.measured(None, now_s() - self._began_s, now_s())
+        finally:
+            self._running = None
+
+    async def _state(self) -> Hashable:
+        context = self._context
+        disks, pool = context.cache.disks, context.threads.query
+        return await context.on_all_disks(self._state_of, disks, pool=pool)

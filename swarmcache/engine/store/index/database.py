@@ -42,6 +42,7 @@ class Database:
         self._durability = durability
         self._read_lock = threading.Lock()
         self._write_lock = threading.Lock()
+        self.changed_rows = 0  # inserted, updated or deleted by the transactions so far
         self.lost = ""
         try:
             self._writer = self._open()
@@ -116,6 +117,7 @@ class Database:
             try:
                 yield self._writer
                 self._writer.execute("COMMIT")
+                self.changed_rows = self._writer.total_changes
             except BaseException:
                 # After some failures (a full disk) SQLite has rolled back by itself.
                 with suppress(sqlite3.OperationalError):
