@@ -154,6 +154,7 @@ class Charges:
         self._overlaps = Overlaps(self._stale)
         self._site_accounts = SiteAccounts()
         self._totals = Totals()
+        self._file_counts: dict[DirectoryId, int] = {}  # like ``_totals``
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -185,17 +186,24 @@ class Charges:
                     self._stale.remove(key)
                 if cached is None:
                     self._totals.set(key, "", NOTHING)
+                    self._file_counts.pop(key, None)
                 else:
-                    self._totals.set(
-                        key, cached.record.user.name, self._charge(cached.record, discounts)
-                    )
+                    size = self._charge(cached.record, discounts)
+                    self._totals.set(key, cached.record.user.name, size)
+                    self._file_counts[key] = size.files
             return self._totals.usage()
+
+    def file_count(self) -> int:
+        """The number of small files that all copies are charged for, as of the last ``usage``."""
+        with self._lock:
+            return sum(self._file_counts.values())
 
     def check(self) -> None:
         """Compare the running totals with a recount, while no other thread changes a copy."""
         records = [cached.record for cached in self._copies.values()]
         self.usage()
         self._totals.check(zip([it.user.name for it in records], self.of(records), strict=True))
+        assert self.file_count() == sum(size.files for size in self.of(records))
         self._overlaps.check()
 
     def exclusive(self, record: Record) -> Size:

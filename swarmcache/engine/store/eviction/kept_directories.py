@@ -15,7 +15,10 @@ from typing import NamedTuple
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import USES, Reason, Stays, Waiver
 from swarmcache.engine.logic.claims import Job
-from swarmcache.values.ids import CopyId
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.values.batches import batches
+from swarmcache.values.ids import CopyId, as_version_ids
 from swarmcache.values.usage import Use
 
 # A result is reused for this multiple of its CPU time, since ``_state_of`` misses rare changes,
@@ -24,23 +27,19 @@ REUSE_FACTOR = 100
 
 
 class Question(NamedTuple):
-    """The arguments of ``Stays``, the copies that were found in use, and the job that asks."""
+    """The arguments of ``Stays``, and the copies that were found in use."""
 
     newest_s: float
     waiver: Waiver
     in_use: Set[CopyId]
-    job: Job | None
 
 
 class KeptDirectories(NamedTuple):
-    """``sizes`` are without large files, which have their ``replica_reasons``.
-
-    ``own_claimed_bytes``: what the asking job claims, with large files.
-    """
+    """``sizes`` are to be added to those of the index. They cover the replicas in ``replicas``."""
 
     sizes: Counter[Use]
-    own_claimed_bytes: int
-    replica_reasons: Mapping[CopyId, Reason]
+    claimed_bytes: Counter[Job]
+    replicas: Set[CopyId]
 
 
 class LastLook:
@@ -72,12 +71,11 @@ def _state_of(disk: Registry, question: Question) -> object:
         [it for it in copies if it.busy or it.held_files],
         [it for it in copies if it.record.pinned_by],
         [it for it in copies if it.record.used_s > newest_s],
-        set(filter(disk.table.by_id.__contains__, [*disk.replicas.hooks.holders])),
-        set(filter(disk.table.by_id.__contains__, question.in_use)),
+        disk.table.by_id.keys() & disk.replicas.hooks.holders.keys(),
+        set(question.in_use),
         disk.claims.revision,
         disk.charges.usage(),
         question.waiver,
-        question.job,
     )
 
 
@@ -90,7 +88,7 @@ def _add_up(disk: Registry, question: Question) -> KeptDirectories:
     charges = disk.charges.of(records, lambda key: ranks.get(key, math.inf))
 
     sizes: Counter[Use] = Counter()
-    own_claimed_bytes = 0
+    claimed_bytes: Counter[Job] = Counter()
     reasons: dict[CopyId, Reason] = {}
     for (directory_id, cached), size in zip(copies.items(), charges, strict=True):
         stay, record = stays[directory_id], cached.record
@@ -98,8 +96,29 @@ def _add_up(disk: Registry, question: Question) -> KeptDirectories:
         if reason:
             sizes[USES[reason]] += size.size_bytes - added_bytes
             sizes[Use.ADDED] += added_bytes
-        if reason is Reason.CLAIMED and question.job in stay.claimed_by:
-            own_claimed_bytes += size.size_bytes + record.large_bytes - added_bytes
+        for job in stay.claimed_by if reason is Reason.CLAIMED else ():
+            claimed_bytes[job] += size.size_bytes + record.large_bytes - added_bytes
         for version_id in list(cached.kept):
             reasons[version_id] = max(reason, reasons.get(version_id, reason))
-    return KeptDirectories(sizes, own_claimed_bytes, reasons)
+
+    sizes.update(moved_bytes(disk.replicas.index, reasons, question.newest_s))
+    return KeptDirectories(sizes, claimed_bytes, reasons.keys())
+
+
+def moved_bytes(
+    index: CacheIndex, reasons: Mapping[CopyId, Reason], newest_s: float
+) -> Counter[Use]:
+    """What changes in the sums of the index if these replicas count under these reasons.
+
+    Those that are pinned or marked have a higher reason. The others no longer count as young.
+    """
+    sizes: Counter[Use] = Counter()
+    with_reason = (key for key, reason in reasons.items() if reason)
+    for batch in batches(as_version_ids(with_reason), FILES_MAX):
+        counted = index.wanted(batch, math.inf)
+        for version_id, replica in index.find_all(batch).items():
+            if version_id not in counted:
+                sizes[USES[reasons[version_id]]] += replica.stored_bytes
+                if replica.last_used_s > newest_s:
+                    sizes[Use.YOUNG] -= replica.stored_bytes
+    return sizes

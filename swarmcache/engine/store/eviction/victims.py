@@ -15,7 +15,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, product, tee
 
@@ -24,10 +24,10 @@ from swarmcache.directories.store.eviction import DirectoryEviction, Summary
 from swarmcache.directories.store.extraction import has_additions, outdate_extractions
 from swarmcache.directories.store.protection import ProcessScans
 from swarmcache.directories.store.registry import Registry
-from swarmcache.directories.store.stays import USES, Reason, Stays, Waiver, no_waiver
+from swarmcache.directories.store.stays import Reason, Stays, Waiver, no_waiver
 from swarmcache.directories.views.daemon.view import tops_of_views
 from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
-from swarmcache.engine.store.eviction.kept_directories import LastLook, Question
+from swarmcache.engine.store.eviction.kept_directories import LastLook, Question, moved_bytes
 from swarmcache.engine.store.eviction.refusals import Kept
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
@@ -193,26 +193,18 @@ class Search:
         own_keys = self._disk.claims.keys_of(asker.job) if asker else set()
         own_claimed_bytes = self._disk.claims.marks.marked_bytes(user, own_keys)
 
-        question = Question(self.newest_s, self.waiver, self._in_use, asker and asker.job)
-        directories = last_look.at(self._disk, question)
+        directories = last_look.at(self._disk, Question(self.newest_s, self.waiver, self._in_use))
         sizes.update(directories.sizes)
-        own_claimed_bytes += directories.own_claimed_bytes
-        reasons = dict(directories.replica_reasons)
+        own_claimed_bytes += directories.claimed_bytes[asker.job] if asker else 0
 
         # The other old replicas stay if they were found open, or for a hold.
-        for key in self._in_use.union(self.old_held(old_count)):
-            is_held = key in self._store.hooks.holders
-            reasons.setdefault(key, Reason.HELD if is_held else Reason.IN_USE)
-
-        # Count each replica that is neither pinned nor marked under its reason, and not as young.
-        with_reason = (key for key, reason in reasons.items() if reason)
-        for batch in batches(as_version_ids(with_reason), FILES_MAX):
-            counted = self._index.wanted(batch, math.inf)
-            for version_id, replica in self._index.find_all(batch).items():
-                if version_id not in counted:
-                    sizes[USES[reasons[version_id]]] += replica.stored_bytes
-                    if replica.last_used_s > self.newest_s:
-                        sizes[Use.YOUNG] -= replica.stored_bytes
+        others = self._in_use.union(self.old_held(old_count, but=directories.replicas))
+        reasons = {
+            key: Reason.HELD if key in self._store.hooks.holders else Reason.IN_USE
+            for key in others
+            if key not in directories.replicas
+        }
+        sizes.update(moved_bytes(self._index, reasons, self.newest_s))
         return Kept(sizes + self._beside_copies(), own_claimed_bytes)
 
     def _beside_copies(self) -> Counter[Use]:
@@ -224,8 +216,8 @@ class Search:
             sizes.update({use: loose[use] for use in (Use.ADDED, Use.OUTPUTS)})
         return sizes
 
-    def old_held(self, old_count: int) -> dict[VersionId, int]:
-        """The replicas that only a hold protects, with their bytes on the disk.
+    def old_held(self, old_count: int, but: Container[CopyId] = ()) -> dict[VersionId, int]:
+        """The replicas that only a hold protects, with their bytes on the disk, ``but`` these.
 
         This goes through the holds or through the about ``old_count`` old replicas, whichever are
         fewer. A call holds each file of its list, and each of them may be refused.
@@ -233,10 +225,11 @@ class Search:
         uses = self._store.uses
         if old_count < uses.held_count():
             rows = chain.from_iterable(self._index.eviction_pages(self.newest_s))
-            return {key: stored_bytes for _, key, stored_bytes in rows if uses.held(key)}
+            return {key: size for _, key, size in rows if key not in but and uses.held(key)}
 
         found: dict[VersionId, int] = {}
-        for batch in batches(as_version_ids(uses.all_held()), FILES_MAX):
+        held = (key for key in uses.all_held() if key not in but)
+        for batch in batches(as_version_ids(held), FILES_MAX):
             protected = self._index.wanted(batch, self.newest_s)
             for version_id, replica in self._index.find_all(batch).items():
                 if version_id not in protected:
