@@ -36,6 +36,7 @@ class Exclusions:
         self._all = Globs(text for argument in self._arguments for text in argument.spellings.globs)
         self._logs = set(options.logs)
         self._has_url = any(each.is_url for each in options.inputs)
+        self._has_unscanned_work = bool(options.recent_work)
 
     @property
     def globs(self) -> list[bytes]:
@@ -119,7 +120,9 @@ class Exclusions:
                 )
 
     def unmatched(self) -> list[str]:
-        """A warning for each argument that has matched nothing."""
+        """A warning for each argument that is known to match nothing."""
+        if self._has_unscanned_work:  # any of them may match in a project's recent work
+            return []
         return [self._warning(argument) for argument in self._arguments if not argument.has_matched]
 
     def _warning(self, argument: _Argument) -> str:

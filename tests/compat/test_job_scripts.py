@@ -31,6 +31,11 @@ NAMES = [
     for name in SCRIPTS
 ]
 OWN_SWARM = {"readme", "array", "start", "missing_prefetch", "staging_data"}
+# The changelog's upgrade steps that a script has to follow: its old words, and the new ones.
+UPGRADE_STEPS = {
+    # Beside --exclude too, a project's recent data needs a --mount of its own.
+    "8376f05-exclude": ("--mount . ", "--mount . --mount data "),
+}
 # Each contains its own name.
 SOURCES = (
     *("corpus/train.hdf", "corpus/dev.hdf", "corpus/images/a", "images/train.sif"),
@@ -83,6 +88,8 @@ def fill_home(home, nfs):
 def test_a_job_script_gives_its_results(site, tmp_path, name, request):
     cluster, daemon = site
     script, nfs = SCRIPTS[name].read_text(), cluster.files / name
+    if name in UPGRADE_STEPS:
+        script = script.replace(*UPGRADE_STEPS[name])
     if "--mount" in script:
         request.getfixturevalue("user_namespaces")
     fill_file_server(nfs)

@@ -349,9 +349,8 @@ class Mounting:
         return "name a larger disk with --cache-dir"
 
     def _report_recent_work(self) -> None:
-        paths = [
-            os.path.relpath(path, self._working_directory) for path in self._projects.left_out()
-        ]
+        left_out = self._projects.left_out(self._job.exclusions)
+        paths = [os.path.relpath(path, self._working_directory) for path in left_out]
         if paths:
             names = listed(paths, notices.NAMED_MAX)
             send_problem(

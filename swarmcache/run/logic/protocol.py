@@ -134,8 +134,6 @@ class Options(msgspec.Struct):
 
         A project contains the working directory. Its recently changed entries are not cached.
         """
-        if self.exclude or self.writable:  # the user has said what the job writes
-            return False
         return (self.working_directory + b"/").startswith(directory + b"/")
 
     def awaits(self, job_input: Input) -> bool:

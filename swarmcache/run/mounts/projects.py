@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import cache, cached_property
 
 from swarmcache.engine.wire.snapshot import Kind
+from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.mount_policy import Project
 from swarmcache.run.logic.protocol import Options
 from swarmcache.run.mounts.recent_work import RecentWork, directories_first
@@ -74,13 +75,14 @@ class Projects:
         self._recent_work |= recent_work
         return Project(recent_work, self._named_in(tree.root))
 
-    def left_out(self) -> list[bytes]:
-        """The recent work that is worth naming to the user, directories first."""
+    def left_out(self, exclusions: Exclusions) -> list[bytes]:
+        """The recent work that the user may have wanted to cache, directories first."""
         if not self._recent_work:
             return []
 
         unnamed = self._recent_work - self._named - self._all_sources().aliases
         paths = [path for path in unnamed if not self.logs.match_path(path)]
+        paths = [path for path in paths if not exclusions.excludes(*os.path.split(path))]
         return sorted(paths, key=directories_first)
 
     def _named_in(self, root: bytes) -> set[bytes]:

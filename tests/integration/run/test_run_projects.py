@@ -50,6 +50,21 @@ def test_recent_work_in_a_project_is_neither_mounted_nor_copied(tmp_path):
     assert "KiB from the file server" in done.stderr and "--writable" not in done.stderr
 
 
+@pytest.mark.parametrize("option", ["--exclude", "--writable"])
+def test_leaving_a_path_out_does_not_mount_the_other_recent_work(tmp_path, option):
+    project = tmp_path / "project"
+    put(project, "old/a")
+    age(project)
+    put(project, "results/log", "runs/a.ckpt", "wandb/run")
+    options = [f"--cache-dir={tmp_path}/cache", "--mount=.", f"{option}=wandb", f"{option}=*.ckpt"]
+
+    done = run(project, *options, "--", "sh", "-ec", "mountpoint old/a; echo 2 >results/log")
+
+    assert (done.returncode, (project / "results/log").read_bytes()) == (0, b"2\n"), done.stderr
+    assert "not cached: results, runs; to cache" in done.stderr
+    assert "matches nothing" not in done.stderr
+
+
 def test_exclude_and_writable_take_globs_and_paths_and_copy_none_of_that(tmp_path):
     nfs = tmp_path / "nfs"
     left_out = {"a/f", "b/f", "c/f", "d/x.ckpt", "d/e/f", "g[1]/f", "h/1.tmp"}
