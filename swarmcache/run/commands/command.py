@@ -128,8 +128,8 @@ NoWaitOption = Annotated[
     bool,
     typer.Option(
         "--no-wait",
-        help="Start COMMAND on the originals. It still waits for --extract, --env and an s3:// URL"
-        " of --data. This can slow the job.",
+        help="Start COMMAND before the copies of --mount and --prefetch are complete. It still"
+        " waits for the other inputs. This can slow the job.",
     ),
 ]
 VerboseOption = Annotated[

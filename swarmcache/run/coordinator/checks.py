@@ -24,6 +24,11 @@ def warn_of_options(command: list[str], options: Options, plan: Plan) -> None:
     """Warn of options that may not do what the user expects."""
     for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
         report(line)
+
+    has_data = any(each.kind is InputKind.DATA and each.name for each in options.inputs)
+    if options.no_wait and has_data:
+        report("--no-wait does not apply to --data: the command waits for those copies")
+
     has_prefetch = any(each.kind is InputKind.DATA and not each.name for each in options.inputs)
     is_shared = has_prefetch or any(each.kind is InputKind.ENVIRONMENT for each in options.inputs)
     if options.writable and is_shared and not plan.daemons:

@@ -4,8 +4,7 @@ Inputs are named by their indexes. Invariants:
 
 1. A path that the job gets is valid on each of its nodes.
 2. If a ``--data`` input has no copy on some node, the job never starts with a writable original at
-   its path, unless it has asked not to wait for the copy. The node mounts the original read-only,
-   or the job is refused.
+   its path. The node mounts the original read-only, or the job is refused.
 """
 
 from __future__ import annotations
@@ -189,7 +188,7 @@ class Protection(Struct):
 
 def uncached_inputs(options: Options, nodes: Nodes) -> list[int]:
     """The inputs that the job takes for copies, although a node would give the original."""
-    indexes = [index for index, given in enumerate(options.inputs) if options.promises_copy(given)]
+    indexes = [index for index, given in enumerate(options.inputs) if given.promises_copy]
     if not common_directories(nodes):
         return indexes
     return [index for index in indexes if any(index not in node.placed for _, node in nodes)]

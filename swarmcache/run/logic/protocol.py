@@ -63,6 +63,11 @@ class Input(msgspec.Struct, frozen=True):
         return bool(self.name) and self.original is None
 
     @property
+    def promises_copy(self) -> bool:
+        """Whether the job may edit or remove what is at its path, although it has an original."""
+        return self.kind is InputKind.DATA and bool(self.name) and self.original is not None
+
+    @property
     def is_linked(self) -> bool:
         """Whether the job reaches it through the node's directory of ``links``."""
         is_hub_name = bool(self.pinned) or not (self.path.startswith(b"/") or self.is_url)
@@ -137,16 +142,11 @@ class Options(msgspec.Struct):
         return (self.working_directory + b"/").startswith(directory + b"/")
 
     def awaits(self, job_input: Input) -> bool:
-        """Whether the command starts only once this input is cached."""
-        may_come_late = (
-            job_input.kind in (InputKind.DATA, InputKind.MOUNT) and not job_input.needs_copy
-        )
-        return not (self.no_wait and may_come_late)
+        """Whether the command starts only once this input is cached.
 
-    def promises_copy(self, job_input: Input) -> bool:
-        """Whether the job may treat the input's path as a copy, although it has an original."""
-        is_data = job_input.kind is InputKind.DATA and bool(job_input.name)
-        return is_data and job_input.original is not None and self.awaits(job_input)
+        It always waits for one with a name, whose path it takes for that of a copy.
+        """
+        return bool(job_input.name) or not self.no_wait
 
     @property
     def hands_over(self) -> bool:

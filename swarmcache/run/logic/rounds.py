@@ -223,7 +223,7 @@ class Rounds(Generic[Input]):
         return effects
 
     def _queue_late_inputs(self, directories: Collection[Input]) -> None:
-        """Give each directory a round, so that an environment need not wait for a large dataset."""
+        """Give each directory a round, so that a small one need not wait for a large dataset."""
         for are_directories, inputs in groupby(self._late, lambda wanted: wanted in directories):
             if are_directories:
                 self._queued.extend([directory] for directory in inputs)

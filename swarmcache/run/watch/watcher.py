@@ -251,9 +251,8 @@ class Watcher:
         send_problem(f"{loss}; {result}", kind=effect.cause.name)
 
     def _returns(self, link: Link, cause: watch.Loss) -> bool:
-        options = self._order.options
-        given = options.inputs[link.index]
-        is_taken_for_copy = cause is watch.Loss.DISK_FAILED and options.promises_copy(given)
+        given = self._order.options.inputs[link.index]
+        is_taken_for_copy = cause is watch.Loss.DISK_FAILED and given.promises_copy
         is_endangered = is_taken_for_copy and can_write(given.path)
         return watch.returns_to_original(given, cause, is_endangered=is_endangered)
 

@@ -11,18 +11,19 @@ pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 def test_mounts_and_links_return_to_the_originals_when_their_disk_fails(tmp_path):
     put(tmp_path, "nfs/file", "nfs/whole/.singularity.d/file", "linked/file")
-    read = "cat nfs/file nfs/whole/.singularity.d/file $D/file | cksum"
+    put(tmp_path, "linked/conda-meta/history")
+    read = "cat nfs/file nfs/whole/.singularity.d/file $CONDA_PREFIX/file | cksum"
     with setting(tmp_path, ["ext4"]) as site:
         node = site.node("a", site.roots)
-        with started(
-            tmp_path, "--mount=nfs", "--data=D=linked", "--no-wait", socket=node.socket
-        ) as job:
-            wait_until(lambda: job.ask("[ $D -ef linked -o -w nfs/file ] || echo 1"), 60, "copies")
+        with started(tmp_path, "--mount=nfs", "--env=linked", socket=node.socket) as job:
+            assert job.ask("[ $CONDA_PREFIX -ef linked -o -w nfs/file ] || echo copies")
             expected = job.ask(read)
 
             site.disks[0].shut_down()
 
-            wait_until(lambda: job.ask("realpath $D") == f"{tmp_path}/linked", PATIENCE_S, "links")
+            wait_until(
+                lambda: job.ask("[ $CONDA_PREFIX -ef linked ] && echo 1"), PATIENCE_S, "links"
+            )
             assert job.ask(read) == expected
             assert any("the job uses the originals" in line for line in job.process.stderr)
 

@@ -10,7 +10,7 @@ from swarmcache.api import Client
 from swarmcache.run.writes import WrittenOriginals
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
-from tests.support.run.jobs import SWARMCACHE
+from tests.support.run.jobs import SWARMCACHE, run
 from tests.support.run.mounts import crowd, put
 from tests.support.run.overlapping_jobs import Job
 
@@ -78,25 +78,48 @@ def test_files_directories_and_the_base_python_are_requested_side_by_side(
 
 
 def test_no_wait_starts_at_once_and_hides_nothing_that_the_job_writes(start, local, tmp_path):
-    names = ["WRITTEN", "BESIDE", "OPENED", "ENTERED", "READ"]
-    put(tmp_path, *(f"{name}/d/a" for name in names), "set/a", "set/edited", "set/many/out/a")
-    put(tmp_path, "set/opened")
+    put(tmp_path, "set/a", "set/edited", "set/opened", "set/many/out/a", "last/a")
     crowd(tmp_path / "set/many/images")
-    job = start("10m", "--no-wait", "--mount=set", *(f"--data={name}={name}/d" for name in names))
-    print("top=$PWD/set; exec 3>>$OPENED/a 4>>$top/opened; cd $ENTERED", file=job.process.stdin)
-    results = "$BESIDE.index $WRITTEN/new $top/edited $top/many/out/new"
+    job = start("10m", "--no-wait", "--mount=set", "--mount=last")
+    print("exec 3>>set/opened", file=job.process.stdin)
+    results = "set/edited set/many/out/new"
     job.ask(f"printf 1 | tee {results}")
 
     local.start_tracker(listen=local.tracker.address)
-    wait_until(lambda: job.ask("realpath $READ") != f"{tmp_path}/READ/d", 100, "the last switch")
+    wait_until(lambda: job.ask("mountpoint -q last/a && echo 1"), 100, "the last switch")
 
-    assert job.ask(f"printf 2 | tee -a {results} >/dev/null; cat {results}") == "12" * 4
-    job.ask("printf yes >&3; printf yes >&4; printf yes >new")
-    assert job.ask("tail -qc3 $OPENED/a $top/opened $ENTERED/new") == "yes" * 3
-    assert job.ask("mountpoint -q $top/a && mountpoint -q $top/many/images; echo $?") == "0"
-    assert job.end().count("so the job keeps the original") == 4
-    for result in ("WRITTEN/d/new", "BESIDE/d.index"):
-        assert (tmp_path / result).read_text() == "12"
+    assert job.ask(f"printf 2 | tee -a {results} >/dev/null; cat {results}") == "12" * 2
+    assert job.ask("printf yes >&3; tail -c3 set/opened") == "yes"
+    assert job.ask("mountpoint -q set/a && mountpoint -q set/many/images; echo $?") == "0"
+    assert "--no-wait" not in job.end()
+
+
+def test_no_wait_waits_for_the_copy_of_data(tmp_path):
+    put(tmp_path, "d/a", "e/a", "set/a")
+    script = "rm $D/a $E/a; until mountpoint -q set/a; do sleep 0.1; done"
+
+    done = run(
+        tmp_path, "--no-wait", "--data=D=d", "--data=E=e", "--mount=set", "sh", "-ec", script
+    )
+
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "d/a").exists() and (tmp_path / "e/a").exists()
+    assert done.stderr.count("--no-wait does not apply to --data") == 1
+
+
+def test_a_retry_of_data_hides_nothing_that_the_job_has_written_meanwhile(start, local, tmp_path):
+    names = ["WRITTEN", "BESIDE", "OPENED"]
+    put(tmp_path, *(f"{name}/d/a" for name in names), "last/file")  # files are switched last
+    job = start("0.3s", "--data=LAST=last/file", *(f"--data={name}={name}/d" for name in names))
+    print("exec 3>>OPENED/d/a", file=job.process.stdin)
+    job.ask("printf 1 | tee WRITTEN/d/new BESIDE/d.index")
+
+    local.start_tracker(listen=local.tracker.address)
+    wait_until(lambda: job.ask("[ $LAST -ef last/file ] || echo copy"), 100, "the last switch")
+
+    job.ask("printf 2 | tee -a WRITTEN/d/new BESIDE/d.index >&3")
+    assert job.ask("cat $WRITTEN/new $BESIDE.index; tail -c1 $OPENED/a") == "12122"
+    job.end()
 
 
 def test_a_write_after_the_last_scan_is_noticed(tmp_path):

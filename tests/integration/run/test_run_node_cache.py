@@ -98,10 +98,11 @@ def test_a_result_that_another_job_replaces_with_a_new_original_is_saved(start, 
     assert [each.read_text() for each in tmp_path.glob("swarmcache-saved-*/**/all.csv")] == ["mine"]
 
 
+@pytest.mark.usefixtures("user_namespaces")
 def test_the_summary_counts_the_hits_of_the_job_but_not_the_scan_before_a_switch(start, tmp_path):
     (tmp_path / "set/a").write_bytes(bytes(100))
-    job = start("--prefetch=model", "--no-wait", "--data=S=set")
-    wait_until(lambda: job.ask("[ $S -ef set ] || echo copy"), 60, "the switch")
+    job = start("--prefetch=model", "--no-wait", "--mount=set")
+    wait_until(lambda: job.ask("mountpoint -q set/a && echo copy"), 60, "the switch")
 
     job.ask("swarmcache get model")
 
@@ -114,22 +115,6 @@ def test_the_summary_does_not_count_the_hits_of_another_job(start):
 
     assert "got 0 B from the file server, 0 B from peers and 10 B from the cache" in second.end()
     assert "got 10 B from the file server, 0 B from peers and 0 B from the cache" in first.end()
-
-
-def test_a_late_directory_that_stays_the_original_hides_no_write_beside_a_file(start, tmp_path):
-    for name in ("project/data", "other/last"):
-        (tmp_path / name).mkdir(parents=True)
-        (tmp_path / name / "index").write_text("index")
-    inputs = ["--data=F=project/data/index", "--data=D=project/data", "--data=LAST=other/last"]
-
-    with (tmp_path / "project/data/log").open("wb", buffering=0) as log:
-        log.write(b"early")
-        job = start("--no-wait", *inputs)
-        wait_until(lambda: job.ask("[ $LAST -ef other/last ] || echo copy"), 100, "the last switch")
-        log.write(b", late")
-
-    assert job.ask("cat $(dirname $F)/log") == "early, late"
-    job.end()
 
 
 def test_each_job_reports_the_origins_of_its_own_inputs(start):

@@ -155,7 +155,7 @@ def test_a_result_in_an_input_whose_copy_is_not_yet_complete_is_saved(tmp_path):
     task = """set -e; early=$(swarmcache get --strict d/early); printf 1 > $early.index
         swarmcache get --strict d; sleep 1"""
 
-    done = run(tmp_path, "--no-wait", "--data=D=d", "sh", "-c", task)
+    done = run(tmp_path, "--no-wait", "--keep-cache", "--prefetch=d", "sh", "-c", task)
 
     assert list(saved_below(tmp_path).values()) == ["1"], done.stderr
 

@@ -27,10 +27,10 @@ def test_an_input_is_uncached_if_one_node_lacks_it_or_the_nodes_have_no_common_l
     assert handover.uncached_inputs(OPTIONS, nodes(directories=[])) == [0, 1]
 
 
-def test_a_job_that_does_not_wait_expects_the_originals():
+def test_no_wait_leaves_the_originals_of_data_protected():
     options = Options(INPUTS, None, False, None, no_wait=True)
 
-    assert handover.uncached_inputs(options, nodes(placed=set())) == []
+    assert handover.uncached_inputs(options, nodes(placed=set())) == [0, 1]
 
 
 @pytest.mark.parametrize(
