@@ -51,6 +51,8 @@ _INDIRECT_SETTINGS = {
     *("$SLURM_BCAST", "$SLURM_SRUN_MULTI", "$SLURM_CONTAINER", "$SRUN_CONTAINER"),
 }
 
+_DIRECTORY_VARIABLES = ("SLURM_WORKING_DIR", "SLURM_REMOTE_CWD")  # the defaults of --chdir
+
 
 class UnknownOption(ValueError):
     """It is unclear whether this option takes the next word."""
@@ -66,6 +68,18 @@ class SrunOption(NamedTuple):
     def value(self) -> str:
         """The value of a long option."""
         return self.words[1] if len(self.words) > 1 else self.words[0].partition("=")[2]
+
+    def relative_to(self, directory: str) -> SrunOption:
+        """If this is ``--chdir`` or ``-D``, the option with a path that starts at ``directory``."""
+        after_flags = self.name[1:].lstrip(_FLAG_LETTERS)
+        if self.name == "--chdir":
+            name, path = self.name, self.value
+        elif after_flags.startswith("D"):
+            name = self.name.removesuffix(after_flags) + "D"
+            path = after_flags[1:] or "".join(self.words[1:])
+        else:
+            return self
+        return SrunOption(name, [name, _joined(directory, path)]) if path else self
 
 
 class Component(NamedTuple):
@@ -134,6 +148,29 @@ def unparse(components: Sequence[Component]) -> list[str]:
             words += option.words
         words += [*component.command, SEPARATOR]
     return words[:-1]
+
+
+def starting_in(directory: str, arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+    """The arguments with which the tasks start as if srun's own path were ``directory``.
+
+    A directory that the user has chosen wins, because srun takes the last of its options.
+    """
+    chosen = next(filter(None, map(environ.get, _DIRECTORY_VARIABLES)), None)
+    default = f"--chdir={_joined(directory, chosen) if chosen else directory}"
+    try:
+        components = parse(arguments)
+    except UnknownOption:
+        return [default, *arguments]
+
+    rebased = [
+        Component([option.relative_to(directory) for option in each.options], each.command)
+        for each in components
+    ]
+    return [default, *unparse(rebased)]
+
+
+def _joined(directory: str, path: str) -> str:
+    return path if path.startswith("/") else f"{directory}/{path}"
 
 
 def _parse_component(words: list[str]) -> Component:

@@ -29,7 +29,7 @@ from typing import NamedTuple
 from swarmcache.run import system_calls
 from swarmcache.run.copying import link_owners
 from swarmcache.run.logic.name_watch import Cover
-from swarmcache.run.processes import become_idle, fork_child, ignore_job_signals
+from swarmcache.run.processes import HELPER_VARIABLE, become_idle, fork_child, ignore_job_signals
 from swarmcache.run.task.full_paths import wrapped_paths
 from swarmcache.system.files.stale_names import STALE_UNDER_MOUNT_TYPES
 from swarmcache.system.job_mounts import RECORD, namespace_of, read_points
@@ -108,23 +108,14 @@ def covers_in(table: list[MountInfo]) -> list[Cover]:
 
 
 def create(directory: str, stack: ExitStack) -> str:
-    """Hold a namespace until ``stack`` ends, with its record in ``directory``.
-
-    Returns why that is impossible, or "".
-    """
+    """``hold`` a namespace, and prepare it for a job's processes. Returns the obstacle, or ""."""
     try:
-        holder = _start_holder(stack, os.fsencode(directory))
+        namespace = hold(directory, stack)
     except OSError as error:
-        return _cause(error)
+        return str(error.strerror)
 
     with suppress(OSError), ExitStack() as child:
         _fork(_create_nvidia_devices, child, _NVIDIA_MAX_S)
-
-    namespace = Namespace(directory, holder, namespace_of(holder))
-    try:
-        os.symlink(f"{holder} {namespace.name}", f"{directory}/{RECORD}")
-    except OSError as error:
-        return f"cannot write to {directory}: {error.strerror}"
 
     if os.geteuid() != 0:  # root sees all owners
         with suppress(OSError):  # rsync then says which link it refuses
@@ -137,6 +128,24 @@ def create(directory: str, stack: ExitStack) -> str:
 
     stack.callback(_unmount_if_used, namespace)
     return ""
+
+
+def hold(directory: str, stack: ExitStack) -> Namespace:
+    """Keep a new namespace alive until ``stack`` ends, with its record in ``directory``.
+
+    Raises OSError, whose ``strerror`` tells the user why that is impossible.
+    """
+    try:
+        holder = _start_holder(stack, os.fsencode(directory))
+    except OSError as error:
+        raise OSError(error.errno, _cause(error)) from error
+
+    namespace = Namespace(directory, holder, namespace_of(holder))
+    try:
+        os.symlink(f"{holder} {namespace.name}", f"{directory}/{RECORD}")
+    except OSError as error:
+        raise OSError(error.errno, f"cannot write to {directory}: {error.strerror}") from error
+    return namespace
 
 
 def find(link_directories: Iterable[bytes]) -> Namespace | None:
@@ -175,7 +184,11 @@ def _start_holder(stack: ExitStack, directory: bytes = b"") -> int:
     ``directory``: where to mount the hidden directory, if it is to have one.
     """
 
-    def hold() -> None:
+    def become_holder() -> None:
+        # A coordinator's child shares the command's process group, and its scheduler's variables.
+        ignore_job_signals()
+        os.environ[HELPER_VARIABLE] = "1"
+
         for kind in _CAPPED_LIMITS:
             _, hard = resource.getrlimit(kind)
             resource.setrlimit(kind, (hard, hard))
@@ -185,7 +198,7 @@ def _start_holder(stack: ExitStack, directory: bytes = b"") -> int:
                 _enter_hidden_mount(os.path.join(directory, _HIDDEN))
         become_idle()
 
-    holder, _ = _fork(hold, stack, None)
+    holder, _ = _fork(become_holder, stack, None)
     return holder
 
 

@@ -10,8 +10,9 @@ files. So ``original-INDEX`` has other entries there:
 
 | entry | inside | outside |
 | --- | --- | --- |
-| ``entry`` | A link to ``mounted`` | A link to the inner ``mounted``, through ``/proc/PID/root`` |
-| ``mounted`` | Has the mount | Has a link to the original, where ``realpath`` ends up |
+| ``entry`` | A link to ``mounted`` | A link to the inner ``resolved``, through ``/proc/PID/root`` |
+| ``mounted`` | Has the mount | The same link, since ``getcwd`` gives this name there too |
+| ``resolved`` | A link to ``mounted`` | Has a link to the original, where ``realpath`` ends up |
 """
 
 from __future__ import annotations
@@ -36,17 +37,24 @@ _MOUNT_MAX_S = 20.0
 
 
 def protect_originals(
-    inputs: dict[int, Input], link_directories: Sequence[bytes], holding: bytes, stack: ExitStack
+    inputs: dict[int, Input],
+    link_directories: Sequence[bytes],
+    holding: bytes,
+    stack: ExitStack,
+    *,
+    is_job_outside: bool = False,
 ) -> str:
     """Turn the links of these inputs, by index, to such mounts. Returns the obstacle, or "".
 
     The mounts are in the first of the ``link_directories``. ``holding`` is the one for the record
     of the job's namespace, which is created if the job has none, and ends with ``stack``.
+    ``is_job_outside``: the job's command does not enter that namespace.
     """
     try:
         for index, given in inputs.items():
             place = _place_of(link_directories[0], index)
-            path = _call_inside(partial(_mount_original, given.path, place), holding, stack)
+            mount = partial(_mount_original, given.path, place, is_job_outside=is_job_outside)
+            path = _call_inside(mount, holding, stack)
             for directory in link_directories:
                 links.point(directory, given, path)
     except OSError as error:
@@ -99,10 +107,22 @@ def _mount_points() -> list[bytes]:
 
 
 def _mount_original(
-    original: bytes, place: bytes, host_points: Collection[bytes], holder: int
+    original: bytes,
+    place: bytes,
+    host_points: Collection[bytes],
+    holder: int,
+    *,
+    is_job_outside: bool,
 ) -> bytes:
     """Mount an input below ``place``, and return its path there. Raises OSError."""
     path, directory = locate(original)
+    if is_job_outside:
+        # There ``getcwd`` lists each parent, so the mount must begin below those that forbid that.
+        # Their children count as mount points, above which no mount begins.
+        paths = with_ancestors(directory)
+        unlisted = [each for each in paths if not os.access(os.path.dirname(each), os.R_OK)]
+        host_points = [*host_points, *unlisted]
+
     _mount_all([directory], place, host_points, holder)
     return place + b"/entry" + path
 
@@ -111,16 +131,19 @@ def _mount_all(
     directories: list[bytes], place: bytes, host_points: Collection[bytes], holder: int
 ) -> None:
     """Mount directories below ``place``. Its ``entry`` comes last, so a failure exposes none."""
-    entry, mounted = place + b"/entry", place + b"/mounted"
-    points = {top: os.path.normpath(mounted + top) for top in _tops_for(directories, host_points)}
-    for top, point in points.items():
-        os.makedirs(os.path.dirname(point), exist_ok=True)
-        os.symlink(top, point)
+    entry, mounted, resolved = (place + name for name in (b"/entry", b"/mounted", b"/resolved"))
+    tops = _tops_for(directories, host_points)
+    for top in tops:
+        link = os.path.normpath(resolved + top)
+        os.makedirs(os.path.dirname(link), exist_ok=True)
+        os.symlink(top, link)
 
     outer_fd = os.open(place, O_PATH)  # this child exits soon
-    os.mkdir(place + b".inside")
-    system_calls.bind(place + b".inside", place)
-    for top, point in points.items():
+    inside = place + b"/.inside"  # if it were beside ``place``, an outer ``getcwd`` could name it
+    os.mkdir(inside)
+    system_calls.bind(inside, place)
+    for top in tops:
+        point = os.path.normpath(mounted + top)
         os.makedirs(point)
         system_calls.bind(top, point, recursive=True)
         system_calls.make_private(point)  # or a later mount of the host would arrive writable
@@ -129,8 +152,10 @@ def _mount_all(
         if is_below(below, mounted):
             _make_read_only_if_reachable(below)
 
-    os.symlink(b"mounted", entry)
-    os.symlink(b"/proc/%d/root%s" % (holder, mounted), b"entry", dir_fd=outer_fd)
+    for inner_link in (resolved, entry):
+        os.symlink(b"mounted", inner_link)
+    for outer_name in (b"mounted", b"entry"):
+        os.symlink(b"/proc/%d/root%s" % (holder, resolved), outer_name, dir_fd=outer_fd)
 
 
 def _without_links(original: bytes) -> bytes:

@@ -1,4 +1,7 @@
-"""The wrapper of srun: each task enters the job's namespace, or its container gets the cache."""
+"""The wrapper of srun: each task enters the job's namespace, or its container gets the cache.
+
+If srun is called in a ``--data`` input, the tasks start in that input on their own nodes.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,11 @@ import os
 import shutil
 from collections.abc import Mapping, Sequence
 
-from swarmcache.run.logic.srun import Component, UnknownOption, parse, unparse
+from swarmcache.run.logic.srun import Component, UnknownOption, parse, starting_in, unparse
 from swarmcache.run.task.interpreter import STARTER, main_command
 from swarmcache.run.task.program import become, take_given
 from swarmcache.run.task.swarms import swarm_named_in
+from swarmcache.run.task.working_directory import directory_for_tasks
 from swarmcache.run.task.wrappers import BINDS_VARIABLE
 from swarmcache.system.console import report
 
@@ -17,6 +21,8 @@ from swarmcache.system.console import report
 def run_srun(real_srun: str, arguments: Sequence[str]) -> int:
     """Become the real srun. Returns the exit code of a failure."""
     given = take_given()
+    if directory := directory_for_tasks(given.variables):
+        arguments = starting_in(directory, arguments, given.variables)
     return become([real_srun, *rewritten(arguments, given.variables)], [real_srun], given)
 
 

@@ -334,6 +334,21 @@ def test_under_salloc_the_paths_that_the_login_host_resolves_are_valid_on_the_no
     site.wait_until_clean()
 
 
+def test_under_salloc_a_script_that_cleans_up_its_data_spares_the_original(site):
+    (case := site.shared / "cleaned").mkdir()
+    (case / "input").write_text("in\n")
+    for path in (case, case / "input"):
+        os.chown(path, UID, UID)
+    script = "cd $C; srun sed -i s/in/out/ input; env -u PWD srun cat input; rm -f input $C/input"
+    run = ["swarmcache", "run", f"--data=C={case}", "sh", "-c", script]
+
+    done = site.first.run(["salloc", "-Q", "-w", "node2", *run], env=site.env, uid=UID, check=False)
+
+    assert (done.stdout, (case / "input").read_text()) == ("out\n", "in\n"), done.stderr
+    assert "Read-only file system" in done.stderr
+    site.wait_until_clean()
+
+
 def test_under_salloc_a_packed_environment_is_activated_on_a_node(site, tmp_path):
     for name in ("conda-meta", "etc/conda/activate.d", "bin"):
         (tmp_path / name).mkdir(parents=True)

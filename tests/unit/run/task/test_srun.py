@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from swarmcache.run.logic.srun import starting_in
 from swarmcache.run.task.interpreter import main_command
 from swarmcache.run.task.srun import rewritten
 
@@ -70,3 +71,23 @@ def test_a_container_of_pyxis_gets_the_cache_besides_its_own_mounts(line, expect
     environ = {"_SWARMCACHE_BINDS": "/c:/c", "PYXIS_CONTAINER_MOUNTS": "/b"}
 
     assert rewritten(line.split(), environ)[1:] == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("-n2 ls -D sub", "-n2 ls -D sub"),
+        ("--chdir /own ls", "--chdir /own ls"),
+        ("--chd=sub ls : -D /own ls", "--chdir /d/sub ls : -D /own ls"),
+        ("-lDsub -JDemo ls", "-lD /d/sub -JDemo ls"),
+        ("--of-a-plugin -D /own ls", "--of-a-plugin -D /own ls"),
+        ("-D", "-D"),
+    ],
+)
+def test_the_users_directory_comes_last_and_is_relative_to_that_of_the_call(line, expected):
+    assert starting_in("/d", line.split(), {}) == ["--chdir=/d", *expected.split()]
+
+
+@pytest.mark.parametrize("variable", ["SLURM_WORKING_DIR", "SLURM_REMOTE_CWD"])
+def test_a_directory_in_a_variable_of_srun_wins_too(variable):
+    assert starting_in("/d", ["ls"], {variable: "/own"}) == ["--chdir=/own", "ls"]
