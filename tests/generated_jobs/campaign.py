@@ -88,6 +88,6 @@ class Campaign(contextlib.ExitStack):
         return report
 
     def _can_run(self, job):
-        if any(way.kind in ways.MOUNTS for way in job.ways) and not self._can_mount:
+        if ways.needs_namespaces(job) and not self._can_mount:
             return False
         return job.daemon != DAEMON_WITH_TWO_DISKS or self._node.has_two_disks()

@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tests.generated_jobs import ways
 from tests.generated_jobs.differences import Difference, row_for
@@ -125,8 +125,10 @@ class Comparison:
     # --- ways in ----------------------------------------------------------------------------------
 
     def _possible(self, requested):
-        """The ways whose originals no earlier step has removed."""
+        """The ways whose originals no earlier step has removed, and that this host can use."""
         root = self._worlds.cached
+        if self._job.is_outside:
+            requested = [way for way in requested if way.kind in ways.DATA]
         return [
             way
             for way in requested
@@ -140,9 +142,19 @@ class Comparison:
         self._worlds.command.call("variable", "HOME")  # The copies are ready when it answers.
 
         self._places = {SERVER: self._server}
-        for way in inputs:
+        for way in map(self._as_judged, inputs):
             self._history.add_request(self._number, way, by_this_job=True)
             self._add(self._worlds.place_of_input(way, self._number))
+
+        if self._job.has_exclude and (error := self._worlds.add_to_recent_work()):
+            raise Faulty("recent work is mounted", f"a write to the project's log gets {error}")
+
+    def _as_judged(self, way):
+        """--no-wait must make no difference to --data."""
+        if way.kind != "no-wait":
+            return way
+        is_directory = (self._worlds.cached / way.names[0]).is_dir()
+        return replace(way, kind="data-directory" if is_directory else "data-file")
 
     def _end_command(self):
         if self._worlds.command is not None:
@@ -169,16 +181,25 @@ class Comparison:
 
     def _add(self, place):
         self._places[place.way.place] = place
+        if place.way.kind in ways.DATA and self._shows_original(place):
+            self._add_original_of_data(place)
+            return
+
         is_original = self._is_original(place.path)
         if is_original and place.way.kind not in ways.MOUNTS:
             self._history.originals.add(place.way.place)
-        if place.way.kind.startswith("data-") and not is_original and self._shows_original(place):
-            self._history.mounted_originals.add(place.way.place)
 
         if not is_original or self._has_mounts(place.path):
             self._result.copies += 1
-        elif place.way.kind != "no-wait":  # Its copy may still come.
+        elif not self._history.requests[-1].is_late:  # Its copy may still come.
             self._result.fallbacks += 1
+
+    def _add_original_of_data(self, place):
+        """It must be read-only. That is swarmcache's work too, so it counts like a copy."""
+        if self._worlds.command.call("command", ["test", "-w", place.path])[0] == 0:
+            raise Faulty("--data gives the writable original", f"{place.way} is {place.path}")
+        self._history.mounted_originals.add(place.way.place)
+        self._result.copies += 1
 
     def _shows_original(self, place):
         words = ["test", place.path, "-ef", self._server.path_of(place.name)]
@@ -297,9 +318,7 @@ class Comparison:
 
         word = f"new-{self._number}"
         # The scan of --no-wait could see a truncated original, which is no state of the model.
-        is_racing = action == "write" and any(
-            way.kind == "no-wait" for way in self._history.job.ways
-        )
+        is_racing = action == "write" and ways.has_late_copies(self._job)
         how = ("never-empty",) if is_racing else step.how
         error, real = process.call("change", action, path, word, how)
         where = (self._number, action, place or self._server, step.name, "error")

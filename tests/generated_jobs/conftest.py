@@ -34,7 +34,7 @@ def check(node, request):
     def check(job, seed=None, compare=comparison.compare):
         if job.daemon == DAEMON_WITH_TWO_DISKS and not node.has_two_disks():
             pytest.skip("no second file system for a cache")
-        if any(way.kind in ways.MOUNTS for way in job.ways):
+        if ways.needs_namespaces(job):
             request.getfixturevalue("user_namespaces")
             if not node.can_mount():
                 pytest.skip("no user namespaces for an ordinary user")

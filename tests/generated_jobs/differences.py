@@ -340,8 +340,7 @@ def _is_on_the_way(difference, history):
 
 
 def _may_reset(request, change):
-    """--no-wait makes its request while the job runs."""
-    is_later = request.step > change.step or request.way.kind == "no-wait"
+    is_later = request.step > change.step or request.is_late
     return is_later and request.covers(change.name)
 
 
@@ -463,12 +462,10 @@ def _is_private(way, history):
 
 def _input_directories(history):
     """The directories that are cached before the command starts."""
-    if any(request.way.kind == "no-wait" for request in history.inputs()):
-        return []
     return [
         request.way.names[0]
         for request in history.inputs()
-        if request.way.kind in ("data-directory", "prefetch")
+        if request.way.kind in ("data-directory", "prefetch") and not request.is_late
     ]
 
 
@@ -478,7 +475,7 @@ def _is_other_copy(name, place, history):
         return False
     if history.job.daemon != "own" and place.way.kind in ways.SAVED:
         return False
-    if history.involves_links(name) or any(way.kind == "no-wait" for way in history.job.ways):
+    if history.involves_links(name) or ways.has_late_copies(history.job):
         return False
 
     # The tree of --data is not beside the shared copies.
@@ -511,7 +508,7 @@ def _current_since(difference, history):
             and request.way.place not in history.originals
             and request.way.kind in ("get-file", "get-list", "get-directory")
             and any(is_within(name, each) for each in ways.requested_names(request.way))
-            and place.way.kind not in (*ways.ENVIRONMENTS, "no-wait")
+            and place.way.kind not in ways.ENVIRONMENTS
             and not history.mounts()
         ]
 
@@ -531,11 +528,8 @@ def _has_renewed(place, history):
         if request.step < place.since
         and (request.covers(place.name) or place.directory in map(parent_of, request.reach))
     ]
-    # With --no-wait the earlier copy may have come after the change, so this request was a hit.
-    if earlier and any(way.kind == "no-wait" for way in history.job.steps[earlier[-1].step].ways):
-        return False
-    # The copy of such an input also goes on after other requests for the same file.
-    if any(request.way.kind == "no-wait" and request.covers(place.name) for request in earlier):
+    # A late copy may have come after the change, so that this request was a hit.
+    if any(request.is_late for request in earlier):
         return False
 
     return (

@@ -8,6 +8,7 @@ changed. Last, it copies an input back.
 import itertools
 import os
 import random
+from dataclasses import replace
 
 from tests.generated_jobs import trees, ways
 from tests.generated_jobs.jobs import (
@@ -65,10 +66,14 @@ def generate(seed):
     return Generator(random.Random(seed), pair_of(seed)).job()
 
 
-def first_seeds(daemons, count):
+def first_seeds(daemons, count, is_wanted=lambda job: True):
     """The first seeds whose jobs have one of these daemons, and give the same result each time."""
-    seeds = (seed for seed in itertools.count() if "no-wait" not in pair_of(seed))
-    return list(itertools.islice((s for s in seeds if generate(s).daemon in daemons), count))
+
+    def is_suitable(seed):
+        job = generate(seed)
+        return job.daemon in daemons and is_wanted(job) and not ways.has_late_copies(job)
+
+    return list(itertools.islice(filter(is_suitable, itertools.count()), count))
 
 
 class Generator:
@@ -112,7 +117,20 @@ class Generator:
         self._check()
         self._change_and_request_again()
         self._copy_back()
-        return Job(self._daemon, tuple(self._tree), tuple(self._steps))
+        return self._in_circumstances(Job(self._daemon, tuple(self._tree), tuple(self._steps)))
+
+    def _in_circumstances(self, job):
+        """Give some jobs an unrelated --exclude, and start some on a host that is no node.
+
+        Such a host can use only --data. So it takes jobs of the way no-wait, whose pairs the other
+        ways of --data cover too.
+        """
+        has_mounts = any(way.kind in ways.MOUNTS for way in job.ways)
+        inputs = [way for step in job.steps if step.action == "start" for way in step.ways]
+        does_not_wait = any(way.kind == "no-wait" for way in inputs)
+        if does_not_wait and not ways.has_late_copies(job) and self._chance(0.5):
+            return replace(job, daemon="own", is_outside=True)
+        return replace(job, has_exclude=has_mounts and self._chance(0.3))
 
     def _chance(self, probability):
         return self._rng.random() < probability

@@ -35,12 +35,16 @@ class Change:
 
 @dataclass(frozen=True)
 class Request:
-    """The use of a way. ``reach``: the requested names, and what their links lead to."""
+    """The use of a way. ``reach``: the requested names, and what their links lead to.
+
+    ``is_late``: --no-wait has `run` make it while the command runs.
+    """
 
     step: int
     way: Way
     reach: tuple[str, ...]
     by_this_job: bool
+    is_late: bool
 
     def covers(self, name):
         return any(is_within(name, each) for each in self.reach)
@@ -66,7 +70,8 @@ class History:
                 target = os.path.relpath(os.path.realpath(f"{self.cached}/{link}"), self.cached)
                 if target not in reach:
                     reach.append(target)
-        self.requests.append(Request(step, way, tuple(reach), by_this_job))
+        is_late = way in ways.late_among(self.job.steps[step].ways)
+        self.requests.append(Request(step, way, tuple(reach), by_this_job, is_late))
 
     def inputs(self):
         """The requests that the options of the current `run` have made."""

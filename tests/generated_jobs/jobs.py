@@ -114,9 +114,16 @@ def request(kind, place, *names, action="request"):
 
 @dataclass(frozen=True)
 class Job:
+    """``has_exclude``: a `run` with mounts also mounts its project, and has an unrelated --exclude.
+
+    ``is_outside``: the command runs on a host that is no node, where it has only its --data.
+    """
+
     daemon: str
     tree: tuple[Entry, ...]
     steps: tuple[Step, ...]
+    has_exclude: bool = False
+    is_outside: bool = False
 
     @property
     def ways(self):
@@ -125,4 +132,7 @@ class Job:
     def __str__(self):
         tree = [f"  tree: {entry}" for entry in self.tree]
         steps = [f"  {number:4}. {step}" for number, step in enumerate(self.steps)]
-        return "\n".join([f"  daemon: {self.daemon}", *tree, *steps])
+        first = f"  daemon: {self.daemon}"
+        first += ", in a project with --exclude" * self.has_exclude
+        first += ", on a host that is no node" * self.is_outside
+        return "\n".join([first, *tree, *steps])

@@ -7,7 +7,20 @@ from tests.generated_jobs.jobs import DAEMONS_OF_RUN
 
 pytestmark = pytest.mark.slow
 
-SEEDS = first_seeds(DAEMONS_OF_RUN, 20)
+
+def does_not_wait(job):
+    return not job.is_outside and any(way.kind == "no-wait" for way in job.ways)
+
+
+# A dictionary keeps the order, and drops a seed that is chosen twice.
+SEEDS = list(
+    dict.fromkeys(
+        first_seeds(DAEMONS_OF_RUN, 16)
+        + first_seeds(DAEMONS_OF_RUN, 2, does_not_wait)
+        + first_seeds(DAEMONS_OF_RUN, 2, lambda job: job.has_exclude)
+        + first_seeds(DAEMONS_OF_RUN, 2, lambda job: job.is_outside)
+    )
+)
 QUICK_SEEDS = [pytest.param(seed, marks=pytest.mark.smoke) for seed in SEEDS[:2]]
 
 

@@ -12,7 +12,7 @@ OPTIONS_OF_RUN = {
     "data-directory": ["--data={NAME}={PATH}"],
     "extract": ["--extract={NAME}={PATH}"],
     "env": ["--env={PATH}"],
-    "no-wait": ["--no-wait", "--data={NAME}={PATH}"],
+    "no-wait": ["--no-wait", "--data={NAME}={PATH}"],  # is judged like the other two of --data
     "prefetch": ["--prefetch={PATH}"],
 }
 # The commands that print the path of a copy. The paths follow, or a bundle that lists them.
@@ -33,8 +33,9 @@ MOUNTS = ("mount-file", "mount-directory", "mount-whole", "mount-part")
 BUNDLES = ("get-bundle", "all-or-nothing")
 ARCHIVES = ("extract", "get-extract")
 ENVIRONMENTS = ("env", "env-command")
+DATA = ("data-file", "data-directory", "no-wait")
 # `run` saves what a job writes through the places of these ways.
-SAVED = ("data-file", "data-directory", "extract", "no-wait")
+SAVED = (*DATA, "extract")
 
 
 def options_of(way, root):
@@ -42,6 +43,21 @@ def options_of(way, root):
     paths = [f"{root}/{name}" for name in way.names]
     values = {"NAME": way.place, "PATH": paths[0], "SECOND": paths[-1]}
     return [word.format(**values) for word in OPTIONS_OF_RUN[way.kind]]
+
+
+def late_among(inputs):
+    """Those inputs of one `run` whose copies arrive while its command runs."""
+    if not any(way.kind == "no-wait" for way in inputs):
+        return []
+    return [way for way in inputs if way.kind in (*MOUNTS, "prefetch")]
+
+
+def needs_namespaces(job):
+    return job.is_outside or any(way.kind in MOUNTS for way in job.ways)
+
+
+def has_late_copies(job):
+    return any(late_among(step.ways) for step in job.steps)
 
 
 def requested_names(way):

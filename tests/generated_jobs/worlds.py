@@ -8,8 +8,10 @@ from pathlib import Path
 from tests.generated_jobs import trees, ways
 from tests.generated_jobs.jobs import PERMANENT_DAEMONS, SERVER, UNPACKED, Way, is_within, parent_of
 from tests.generated_jobs.node import Ended, Process, remove_tree
+from tests.support.run.other_host import HOSTS_OPTION, write_ssh
 
 CODE_OF_SAVED = 4  # of a `run` whose job could not deliver a result
+RECENT_WORK = "results.log"  # in the working directory
 
 
 @dataclass(frozen=True)
@@ -77,6 +79,11 @@ class Worlds:
 
         self.model = self._start(self._node.interpreter)
         self.outsider = self._start(self._node.interpreter)
+        if self._job.has_exclude:
+            self.outsider.call("change", "write", f"{self.home}/{RECENT_WORK}", "old", [])
+        if self._job.is_outside:
+            write_ssh(self.directory, self._node.swarmcache)
+            self._variables["PATH"] = f"{self.directory}:{self._variables['PATH']}"
         if self._job.daemon == "site":
             self.administer("prefetch", f"{self.cached}/{SERVER}")
 
@@ -104,6 +111,11 @@ class Worlds:
         has_saved = may_have_saved and any(self.home.glob("swarmcache-saved-*"))
         if code and not (has_saved and code == CODE_OF_SAVED):
             raise Ended(f"the job's command has the exit code {code}")
+
+    def add_to_recent_work(self):
+        """Have the command append to a file in its project. Returns the error's name, if any."""
+        error, _ = self.command.call("change", "append", f"{self.home}/{RECENT_WORK}", "new", [])
+        return error
 
     def run_other_job(self, way):
         if way.kind in ways.COMMANDS:
@@ -160,6 +172,10 @@ class Worlds:
 
     def _run(self, inputs):
         options = [word for way in inputs for word in ways.options_of(way, self.typed)]
+        if self._job.has_exclude and any(way.kind in ways.MOUNTS for way in inputs):
+            options += ["--mount=.", "--exclude=unrelated"]
+        if self._job.is_outside:
+            options.append(HOSTS_OPTION)
         if self.daemon is None:
             options += ["--interface=lo", f"--cache-dir={self.scratch}"]
         if self._job.daemon == "kept":
