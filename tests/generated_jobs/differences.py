@@ -44,9 +44,15 @@ def link_counts(difference, history):
     return difference.aspect == "links" and (_may_be_copy(difference, history) or has_twins)
 
 
+def lost_groups(difference, history):
+    """A user namespace shows only the primary group."""
+    is_unmapped = (difference.aspect, difference.seen) == ("group", UNMAPPED_GID)
+    return is_unmapped and _has_user_namespace(history)
+
+
 def modes(difference, history):
     if (difference.aspect, difference.seen) == ("group", UNMAPPED_GID):
-        return _has_user_namespace(history)  # That shows only the primary group.
+        return False
     if difference.aspect not in ("mode", "group") or not _may_be_copy(difference, history):
         return False
     if _is_on_the_way(difference, history):
@@ -290,6 +296,7 @@ def hard_links(difference, history):
 ROWS = {
     "Order and link counts": link_counts,
     "Modes": modes,
+    "A team's files lose their group": lost_groups,
     "Mounted files are read-only": mounted_files,
     "Some mounted directories take no new files": directories_mounted_whole,
     "Shared copies are read-only": read_only_copies,

@@ -15,12 +15,12 @@ pytestmark = pytest.mark.slow
 
 GUIDE = (DOCS / "guides/staging.md").read_text()
 BY_HAND, WITH_MOUNT, WITH_DATA = re.findall(r"```bash\n([^`]*)```", GUIDE)
-INPUTS = {"INCAR": b"settings\n", "WAVECAR": bytes(2 << 20)}  # a small file and a large one
+INPUTS = {"INCAR": b"settings\n", "POTCAR": b"potentials\n", "WAVECAR": bytes(2 << 20)}
 # Each result depends on the previous job's. The program also records where it has worked.
 PROGRAM = """#!/bin/bash
 set -e
 pwd -P >> "$HOME/places"
-cat INCAR >> WAVECAR
+cat INCAR POTCAR >> WAVECAR
 cksum WAVECAR >> OUTCAR
 """
 
@@ -85,8 +85,7 @@ def test_the_unchanged_script_gives_those_results_with_a_permanent_daemon(tmp_pa
     with LocalDaemons(tmp_path_factory.mktemp("node")) as local:
         local.start_tracker()
         socket = local.start_daemon().socket
-        script = WITH_MOUNT.replace(" -- ", " --exclude WAVECAR -- ")  # as the guide says
-        check_against_copying_by_hand(script, tmp_path_factory.mktemp("sites"), socket)
+        check_against_copying_by_hand(WITH_MOUNT, tmp_path_factory.mktemp("sites"), socket)
 
 
 @pytest.mark.smoke
@@ -112,6 +111,7 @@ def test_the_script_with_data_keeps_the_links_that_leave_its_directory(tmp_path)
     (tmp_path / "nfs/potentials").mkdir()
     (tmp_path / "nfs/potentials/Fe").write_text("licensed")
     links = {"POTCAR": tmp_path / "nfs/potentials/Fe", "all": tmp_path / "nfs/potentials"}
+    (site.calc / "POTCAR").unlink()
     for name, target in links.items():
         (site.calc / name).symlink_to(target)
 
