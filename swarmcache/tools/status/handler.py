@@ -107,7 +107,7 @@ class StatusHandler:
         node["usage_by_user"] = {
             user: usage for user, usage in node["usage_by_user"].items() if user == owner
         }
-        node["stuck_processes"] = [it for it in node["stuck_processes"] if it["user"] == owner]
+        node["stuck_processes"] = self._stuck_processes(owner)
         if node["shortage"]:
             node["shortage"] = node["shortage"] | {"users": ""}
         return NodeStatus(
@@ -143,7 +143,7 @@ class StatusHandler:
             "downloads": self._downloads(None),
             "directory_downloads": self._directory_downloads(None),
             "hung": msgspec.to_builtins(context.state.session.hung_mounts(now_s())),
-            "stuck_processes": self._stuck_processes(),
+            "stuck_processes": self._stuck_processes(None),
             "key_tags": context.keyring.tags(),
             "encryption": context.keyring.encryption,
             "connections": dict(context.keyring.connections),
@@ -155,7 +155,7 @@ class StatusHandler:
             "settings": self._settings,
         }
 
-    def _stuck_processes(self) -> list[doc.StuckProcess]:
+    def _stuck_processes(self, owner: str | None) -> list[doc.StuckProcess]:
         return [
             {
                 "pid": process.pid,
@@ -164,6 +164,7 @@ class StatusHandler:
                 "stuck_s": round(now_s() - process.since_s, 3),
             }
             for process in self._context.process_reader.stuck()
+            if owner in (None, process.user)
         ]
 
     def _downloads(self, owner: str | None) -> list[doc.Download]:

@@ -25,18 +25,22 @@ log = logging.getLogger(__name__)
 POLL_S = 2.0  # between two looks for a change
 # While the cache keeps changing, the sum takes 1 % of a core.
 PAUSE_FACTOR = 100
-# The walk's cost includes the pauses between its steps, so it takes less than that.
+# The walk's cost includes the pauses between its steps, so it takes about as much.
 STEP_PAUSE_S = 0.05
-WALK_PAUSE_FACTOR = 30
+WALK_PAUSE_FACTOR = 10
 # A request waits this long for both measurements, and half as long for the walk.
 REQUEST_WAIT_MAX_S = 2.0
 
 
 class UsageMeter:
-    """Measures the cache in the background and on request. Use it in the event loop."""
+    """Measures the cache in the background and on request. Use it in the event loop.
 
-    def __init__(self, context: Context) -> None:
+    ``on_measured`` is called when ``latest`` has been renewed.
+    """
+
+    def __init__(self, context: Context, on_measured: Callable[[], None]) -> None:
         self._context = context
+        self._on_measured = on_measured
         self.latest = UsageByUser()
         self._walk = _Repeated(context, loose_state_of, self._count_loose, WALK_PAUSE_FACTOR)
         self._sum = _Repeated(context, state_of, self._add_up, PAUSE_FACTOR)
@@ -67,6 +71,7 @@ class UsageMeter:
             return measure_usage(context.cache.disks), time.thread_time() - began_s
 
         self.latest, cpu_s = await context.on_all_disks(measure, pool=context.threads.query)
+        self._on_measured()
         return cpu_s
 
     async def _count_loose(self) -> float:

@@ -19,6 +19,7 @@ def cache(monkeypatch):
     """A cache with a ``state``, which counts the ``looks`` at that, and notes its measurements."""
     cache = SimpleNamespace(disks=None, trees=SimpleNamespace(disks=list))
     cache.state, cache.looks, cache.measured, cache.walked = 0, 0, [], []
+    cache.reported = []
 
     def state_of(_disks):
         cache.looks += 1
@@ -38,7 +39,7 @@ def meter_of(cache, tasks, call=asyncio.to_thread):
         cache=cache,
         threads=SimpleNamespace(query=None),
     )
-    return usage.UsageMeter(context)
+    return usage.UsageMeter(context, lambda: cache.reported.append(1))
 
 
 async def test_no_request_waits_for_a_measurement_that_hangs(cache, monkeypatch):
@@ -82,4 +83,5 @@ async def test_the_cache_is_measured_again_only_after_a_change_or_on_request(cac
 
         await meter.current()
         assert await counts_after_some_looks() == (3, 3)
+        assert len(cache.reported) == 3
         watching.cancel()
