@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from swarmcache.directories.records.record import extraction_path
 from swarmcache.directories.store.extraction import ExtractionBuild, Extractions
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.ipc import LocalConnection
@@ -72,10 +73,11 @@ class ExtractionHandler:
         while connection.is_open:
             async with self._locks.setdefault(key, asyncio.Lock()):
                 other = self._awaited.get(key)  # read first: it may commit during the lookup
-                path = await self._context.on_disk(extractions.lookup, user, name, asked_s)
-                if path is not None:
-                    await self._context.give_directory(connection, path)
-                    return [ExtractionAt(path, complete=True)]
+                with self._context.cache.handouts.getting(connection.job, [extraction_path(name)]):
+                    path = await self._context.on_disk(extractions.lookup, user, name, asked_s)
+                    if path is not None:
+                        await self._context.give_directory(connection, path)
+                        return [ExtractionAt(path, complete=True)]
                 if other is None or other is awaited:
                     return [await self._begin(connection, key, request)]
             await self._await_session(connection, awaited := other)

@@ -165,7 +165,12 @@ def ls(
 def rm(
     paths: Paths,
     force: Annotated[
-        bool, typer.Option("--force", "-f", help="Also remove pinned and mounted files, at once.")
+        bool,
+        typer.Option(
+            "--force",
+            "-f",
+            help="Also remove what is pinned or mounted, or what your other jobs have.",
+        ),
     ] = False,
     as_json: JsonOption = False,
     socket: SocketOption = None,
@@ -178,8 +183,9 @@ def rm(
     copies, or the path of one user's copy to remove only that. Processes that have the file open
     can keep reading it.
 
-    Files that "swarmcache pin" protects are kept, and a directory that a job has mounted is removed
-    only when that job ends. --force overrides both.
+    A copy that another running job of yours has got stays for that job, with a note. The last of
+    them to call rm removes it. Files that "swarmcache pin" protects are kept, and a mounted
+    directory is removed only when its job ends. --force overrides all three.
 
     Where no daemon runs, it removes from the cache that "run --keep-cache" has left on this node.
 
@@ -188,8 +194,8 @@ def rm(
 
     A download is ended and its space is freed, unless a client still waits for it.
 
-    Exit code 0: all files were or will be removed. 1: a file was not cached or was kept; it is
-    named on stderr, and the others were removed.
+    Exit code 0: all files were or will be removed, or stay for another job. 1: a file was not
+    cached or was kept; it is named on stderr, and the others were removed.
     """
     named = real_paths(paths)
     killed = killed_beside_caches.remove(named)

@@ -20,6 +20,7 @@ from swarmcache.directories.store.stays import Reason, Stay
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.logic.node.events import DownloadRemoved, ReplicaDropped, ReplicasRecovered
 from swarmcache.engine.logic.pin_owners import OWNER_MIN, OWNER_NAME
 from swarmcache.engine.store.cache_listing import Removal
@@ -27,6 +28,7 @@ from swarmcache.engine.store.eviction.remover import postpone_removal
 from swarmcache.engine.store.index.rows import USERS_MAX, ListedReplica
 from swarmcache.engine.wire.local import FileListed, FileOutcome, Keeper
 from swarmcache.tools.cache.keepers import keepers_of, reason_of, with_directories
+from swarmcache.tools.cache.other_jobs import OtherJobs
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, VersionId
 from swarmcache.values.path_expansion import user_name
@@ -60,6 +62,11 @@ def pinned_by(names: Iterable[str]) -> str:
     owners = dict.fromkeys(names)
     remedy = "take it off that list" if OWNER_NAME in owners else "unpin it"
     return f"pinned by {', '.join(owners)}: {remedy} first, or use --force"
+
+
+def left_to(job: Job) -> str:
+    """The note on a copy that ``rm`` leaves to another job of the caller."""
+    return f"it stays, since your {job} still has it; --force removes it now"
 
 
 def user_names(uids: Iterable[int]) -> list[str]:
@@ -98,6 +105,8 @@ class StoredFile:
     mounted: Sequence[MountedCopy]
     is_announced: bool  # the reply for one of those directories has reported the postponement
     directories: Sequence[Kept] = ()  # for ``ls``: why the listed ones that have the file stay
+    others: OtherJobs | None = None  # for ``rm``: the jobs to which it leaves the caller's link
+    is_left: bool = False  # the reply for a directory has said that it stays for such a job
 
     @property
     def version_id(self) -> VersionId:
@@ -138,6 +147,24 @@ class StoredFile:
 
     def _refused(self, note: str) -> FileOutcome:
         return FileOutcome(self.entry.replica.path, False, note)
+
+    def give_up(self) -> Job | None:
+        """End the claim of the caller of ``rm``, and return another job that has it. Blocks."""
+        if self.others is not None:
+            self.others.end_claim_on_file(self.entry.replica)
+        return self._other_job()
+
+    def _other_job(self) -> Job | None:
+        return self.others.with_file(self.entry.replica) if self.others else None
+
+    async def leave_to(self, job: Job) -> Outcomes:
+        """Keep the caller's link for another job. An admin still removes those of other users."""
+        yield [self._done("" if self.is_left else left_to(job))]
+        if None in self.owners:
+            strangers = [user for user in self.entry.links if user.uid != job.uid]
+            rest = replace(self, owners=strangers, others=None)
+            async for outcomes in rest.remove(even_pinned=False):
+                yield [outcome for outcome in outcomes if outcome.note]
 
     async def remove(self, *, even_pinned: bool) -> Outcomes:
         for owner in self.owners:
@@ -183,14 +210,24 @@ class StoredFile:
             return self._refused(FETCHED)
         if goes:
             context.submit(ReplicaDropped(version_id))
-        removal = await context.on_disk(cache.remove, version_id, owner, even_pinned)
+        removal = await context.on_disk(self._remove_unless_needed, owner, even_pinned)
         if removal is Removal.GONE:
             context.submit(DownloadRemoved(version_id, None))  # its repair
-        if goes and removal in (Removal.UNLINKED, Removal.PINNED):  # linked or pinned meanwhile
+        elif goes and removal is not Removal.ABSENT:  # linked, pinned or claimed meanwhile
             context.submit(ReplicasRecovered([version_id]))
+        if isinstance(removal, Job):
+            return self._done(left_to(removal))
         if removal is Removal.PINNED:
             return await self._refused_for_pins(owner)
         return self._done(IN_USE if in_use else "")
+
+    def _remove_unless_needed(self, owner: User | None, even_pinned: bool) -> Removal | Job:
+        """``Cache.remove``, unless another job has got the file meanwhile. Blocks."""
+        cache = self.context.cache
+        if self.others is None:
+            return cache.remove(self.version_id, owner, even_pinned)
+        with cache.handouts.removing(self.others.user.uid, self.entry.replica.path):
+            return self._other_job() or cache.remove(self.version_id, owner, even_pinned)
 
     async def verify(self) -> Outcomes:
         replica = self.entry.replica
@@ -299,7 +336,8 @@ class StoredDirectory:
     ``earlier``: the directories that the request has handled already, whose files are not repeated.
     ``answered``: the ids of the large files that have had a reply; the rest follow as single files.
     ``pid``: a process that uses it. ``mounted``: the copies that jobs have mounted, whose removal
-    has to wait.
+    has to wait. ``others``: the jobs to which ``rm`` leaves it. ``overlapping``: all that the
+    request selects. ``left``: the ids of the large files of directories that stay for such a job.
     """
 
     context: Context
@@ -309,6 +347,9 @@ class StoredDirectory:
     stay: Stay
     pid: int | None
     mounted: Sequence[MountedCopy]
+    others: OtherJobs | None
+    overlapping: Sequence[Selected]
+    left: set[VersionId]
 
     @property
     def items(self) -> Sequence[StoredDirectory]:
@@ -366,6 +407,21 @@ class StoredDirectory:
             elif page.files:
                 yield page
 
+    def give_up(self) -> Job | None:
+        """End the claim of the caller of ``rm``, and return another job that has it. Blocks."""
+        if self.others is not None:
+            self.others.end_claim_on_directory(self.selected)
+        return self._other_job()
+
+    def _other_job(self) -> Job | None:
+        return self.others.with_directory(self.selected, self.overlapping) if self.others else None
+
+    async def leave_to(self, job: Job) -> Outcomes:
+        """Keep the copy for another job."""
+        large_files = await self.context.on_disk(self.selected.large_files)
+        self.left.update(file.version_id for file in large_files.values())
+        yield [FileOutcome(self.selected.path, True, left_to(job))]
+
     async def remove(self, *, even_pinned: bool) -> Outcomes:
         if self.stay.pinned_by and not even_pinned:
             names = await self.context.on_disk(user_names, sorted(self.stay.pinned_by))
@@ -382,14 +438,15 @@ class StoredDirectory:
             yield [FileOutcome(self.selected.path, True, POSTPONED)]
             return
 
-        if not await self.context.on_disk(self.selected.remove):
-            yield [FileOutcome(self.selected.path, False, "it is being fetched again")]
-        elif _is_in_use(self.stay):
-            yield [
-                FileOutcome(
-                    self.selected.path, True, "removed, although a process is still using it"
-                )
-            ]
+        path = self.selected.path
+        if await self.context.on_disk(self.selected.remove, lambda: bool(self._other_job())):
+            if _is_in_use(self.stay):
+                yield [FileOutcome(path, True, "removed, although a process is still using it")]
+        elif job := await self.context.on_disk(self._other_job):  # it has come meanwhile
+            async for outcomes in self.leave_to(job):
+                yield outcomes
+        else:
+            yield [FileOutcome(path, False, "it is being fetched again")]
 
     async def verify(self) -> Outcomes:
         context, record = self.context, self.selected.record

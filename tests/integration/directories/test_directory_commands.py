@@ -28,7 +28,7 @@ def names(lines):
 
 def test_rm_says_that_a_held_directory_is_in_use(cluster, model):
     with Client(cluster.a.socket) as client, client.hold(model, strict=True):
-        done = cluster.a.run("rm", model)
+        done = cluster.a.run("rm", "--force", model)
 
     assert done.returncode == 0 and b"still using it" in done.stderr
 

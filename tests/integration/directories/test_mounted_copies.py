@@ -11,7 +11,7 @@ from swarmcache import Client
 from swarmcache.engine.client.cache_client import remove_denied
 from swarmcache.tools.cache.stored import POSTPONED
 from testbed.box import wait_until
-from tests.support.local_daemons import LocalDaemons
+from tests.support.local_daemons import COMMAND, LocalDaemons
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 
@@ -57,7 +57,9 @@ def test_removals_wait_for_the_job_unless_a_get_cancels_them(node, client, tmp_p
         mounted(client, tmp_path / "part") as part,
         mounted(client, tmp_path / "denied") as denied,
     ):
-        done = node.run("rm", tmp_path / "wanted", tmp_path / "whole", tmp_path / "part/sub")
+        paths = [tmp_path / name for name in ("wanted", "whole", "part/sub")]
+        in_this_job = [*COMMAND, "rm", f"--socket={node.socket}", *paths]
+        done = subprocess.run(in_this_job, capture_output=True, check=False)
         remove_denied(client.connections, [bytes(tmp_path / "denied")], None)
 
         assert (done.returncode, os.fsdecode(done.stderr).count(POSTPONED)) == (0, 3)

@@ -165,7 +165,7 @@ def test_the_modes_in_the_layer_are_repaired(client, source):
 def test_the_layer_is_removed_with_the_copy(node, client, source):
     layer = Path(client.env(source, strict=True))
 
-    assert node.run("rm", source).returncode == 0
+    assert node.run("rm", "--force", source).returncode == 0
     assert not layer.parent.exists()
 
 

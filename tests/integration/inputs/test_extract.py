@@ -192,7 +192,7 @@ def test_the_path_of_an_archive_selects_its_extraction(node, client, tmp_path):
     assert node.run("unpin", archive).returncode == 0
     assert listed() == (str(archive), [top], False)
 
-    assert node.run("rm", archive).returncode == 0
+    assert node.run("rm", "--force", archive).returncode == 0  # this session has got it
     assert unpacked(node, archive) == []
 
     client.extract(archive)

@@ -38,7 +38,7 @@ def daemon(tmp_path_factory):
 def node(daemon, tmp_path):
     yield daemon
     daemon.wait_until_idle()
-    daemon.run("rm", tmp_path)
+    daemon.run("rm", "--force", tmp_path)
 
 
 @pytest.fixture

@@ -86,7 +86,7 @@ def fill(node, size_mib=12):
     with Client(node.socket) as client:
         answer = client.get(filler)
     print(answer.reason)
-    node.run("rm", filler)
+    node.run("rm", "--force", filler)
     return answer.cached
 
 
@@ -165,7 +165,7 @@ def test_rm_of_a_jobs_only_file_ends_its_claim_on_the_directory(node, data, also
     with job(node, data / "sub/small", *([] if also is None else [data / also])):
         assert not fill(node)
 
-        assert node.run("rm", data / "sub/small").returncode == 0
+        assert node.run("rm", "--force", data / "sub/small").returncode == 0
 
         assert fill(node) == (also is None)
 
@@ -206,7 +206,7 @@ def test_a_process_without_the_variables_counts_in_the_group_of_a_get(local, nod
 
 
 @pytest.mark.parametrize("name", ["", "large"])
-@pytest.mark.parametrize("command", [["rm"], ["forget", "--force"]], ids=" ".join)
+@pytest.mark.parametrize("command", [["rm", "--force"], ["forget", "--force"]], ids=" ".join)
 def test_a_command_ends_a_claim(node, data, command, name):
     with job(node, data / name) as path:
         node.wait_until_idle()
