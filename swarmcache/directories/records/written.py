@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import Enum, auto
 
 from swarmcache.directories.logic.layout import LMDB_LOCK, is_library_lock
@@ -44,34 +44,6 @@ def is_disposable(name: bytes) -> bool:
     if name.startswith(_OWN_PREFIXES):
         return name != _ARCHIVES
     return name in (b"__pycache__", LMDB_LOCK)
-
-
-def keep_written(
-    view_fd: int,
-    uid: int,
-    remove_unwritten: Callable[[dict[bytes, Role]], object],
-    rename_view: Callable[[], object],
-    on_progress: Callable[[], None],
-) -> bool:
-    """Reduce a view to what its job has written, and rename it. Raises OSError.
-
-    Returns False, and renames nothing, if the job has written nothing. ``remove_unwritten`` gets
-    the result of ``roles_in``. It must leave the ledger, without which inputs pass for results.
-    """
-    roles = {}
-    for path, role in roles_in(view_fd, uid):
-        on_progress()
-        roles[path] = role
-    remove_unwritten(roles)
-    if Role.WRITTEN not in roles.values():
-        return False
-
-    rename_view()
-    for name, role in roles.items():
-        if role is Role.RECORD:
-            with suppress(OSError):
-                os.unlink(name, dir_fd=view_fd)
-    return True
 
 
 def roles_in(view_fd: int, uid: int) -> Iterator[tuple[bytes, Role]]:
@@ -117,12 +89,18 @@ def _may_be_result(name: bytes, status: os.stat_result) -> bool:
 
 
 def _statuses_in(directory: bytes, view_fd: int) -> dict[bytes, os.stat_result]:
-    """The entries of a directory, which is opened to its owner if the job has closed it."""
+    with opened_directory(directory, view_fd) as fd:
+        return {name: status_within(name, fd) for name in map(os.fsencode, os.listdir(fd))}
+
+
+@contextmanager
+def opened_directory(directory: bytes, top_fd: int) -> Iterator[int]:
+    """A directory below another, which is opened to its owner if the job has closed it."""
     flags = O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-    with closing_fd(open_within(directory, flags, view_fd)) as path_fd:
+    with closing_fd(open_within(directory, flags, top_fd)) as path_fd:
         status = os.fstat(path_fd)
         if status.st_uid == os.geteuid() != 0 and ~status.st_mode & stat.S_IRWXU:
             os.chmod(f"/proc/self/fd/{path_fd}", status.st_mode | stat.S_IRWXU)
 
         with closing_fd(open_within(b".", OPEN_DIRECTORY, path_fd)) as fd:
-            return {name: status_within(name, fd) for name in map(os.fsencode, os.listdir(fd))}
+            yield fd

@@ -1,14 +1,13 @@
-"""Keeps what killed jobs have written into their views, and tells the user where it is.
+"""Moves what killed jobs have written out of a cache of ``run``, and tells the user where it is.
 
-Such a view loses what it was given, and gets a name of ``values/views.py``. In a permanent daemon's
-cache it stays in the user's directory, where that daemon lists and removes it. From a cache of
-``run``, which may go at any time, it moves out:
+Their files are in views (``directories/records/killed.py``), and in the copies from ``get``
+(``get_writes.py``). A cache of ``run`` may go at any time, so they move out:
 
     BASE/swarmcache-killed-JOB        beside the cache
     /var/tmp/swarmcache-killed-JOB    a link to that, by which a job with another BASE finds it
 
-Invariant: these files expire only after a job has named them to their user. A job whose stderr
-is /dev/null, as that of a clean-up job may be, names none.
+A job whose stderr is /dev/null, as that of a clean-up job may be, names none of them. So they do
+not begin to expire.
 """
 
 from __future__ import annotations
@@ -18,28 +17,30 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 
-from swarmcache.directories.records.written import Role, keep_written
+from swarmcache.directories.records.killed import free_name, set_aside, was_told_before
+from swarmcache.directories.records.written import Role, opened_directory
 from swarmcache.errors import ConfigError
-from swarmcache.run.reports import first_that_fit, listed, send_problem
+from swarmcache.run.reports import clean_up_pulse, first_that_fit, listed, send_problem
+from swarmcache.run.workspace import get_writes
 from swarmcache.run.workspace.kept_cache import FILES_NAME
 from swarmcache.run.workspace.places import socket_places
 from swarmcache.run.workspace.removal import remove_tree
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
+from swarmcache.system.linux import O_PATH
 from swarmcache.values.locations import KILLED_PREFIX, OWN_DIRECTORY, VIEW_PREFIX
+from swarmcache.values.paths import with_ancestors
 from swarmcache.values.views import (
-    LOCK_FILE_MAX_BYTES,
     LOCK_SUFFIX,
     TOLD_MARK,
     is_view_lock,
     killed_name,
-    links_in_lock,
 )
 
 OnProgress = Callable[[], None]
-_FILES = os.fsencode(FILES_NAME)
 _OWN = os.fsencode(OWN_DIRECTORY)
 
 
@@ -52,63 +53,104 @@ def remove_cache(directory: Path, on_progress: OnProgress) -> None:
 def rescue(directory: Path, on_progress: OnProgress) -> bool:
     """Move the killed jobs' files out of a directory of ``run``. Returns whether it may go."""
     with suppress(OSError):
-        _rescue(bytes(directory), on_progress)
+        _rescue(directory, on_progress)
         return True
 
     with suppress(OSError):  # a new name may need room on a full disk
-        for user_directory, names in _user_directories(bytes(directory)):
-            for name in names:
-                path = user_directory + b"/" + name
-                may_have_results = name.removeprefix(b".").startswith((VIEW_PREFIX, KILLED_PREFIX))
-                if not may_have_results and _is_own_directory(path):
-                    remove_tree(_path(path), on_progress)
-            remove_tree(_path(os.path.dirname(user_directory) + b"/" + _OWN), on_progress)
-        _rescue(bytes(directory), on_progress)
+        _remove_copies(directory, on_progress)
+        _rescue(directory, on_progress)
         return True
     return False
 
 
-def _rescue(directory: bytes, on_progress: OnProgress) -> None:
-    base = os.path.dirname(directory)
+def _rescue(directory: Path, on_progress: OnProgress) -> None:
+    base = bytes(directory.parent)
     for user_directory, names in _user_directories(directory):
-        for name in names:
-            path = user_directory + b"/" + name
-            if name.startswith(KILLED_PREFIX) and _is_own_directory(path):
-                move_out(path, base, name)
-            elif is_view_lock(name):
-                _rescue_view(path.removesuffix(LOCK_SUFFIX), base, on_progress)
+        for name in filter(is_view_lock, names):
+            _set_view_aside(user_directory, name.removesuffix(LOCK_SUFFIX), on_progress)
+        for name in os.listdir(user_directory):
+            if name.startswith(KILLED_PREFIX) and _is_own_directory(user_directory + b"/" + name):
+                move_out(user_directory + b"/" + name, base, name)
+    _rescue_get_writes(directory, on_progress, cache_stays=False)
 
 
-def _user_directories(directory: bytes) -> list[tuple[bytes, list[bytes]]]:
+def rescue_from_kept_cache(directory: Path) -> None:
+    """For a job that has just taken over a cache, whose daemon then sees to the views.
+
+    On a full disk the files and their mark stay, for the next job.
+    """
+    with suppress(OSError):
+        _rescue_get_writes(directory, clean_up_pulse(), cache_stays=True)
+
+
+def _rescue_get_writes(directory: Path, on_progress: OnProgress, *, cache_stays: bool) -> None:
+    """Move out what killed jobs have written into copies from ``get``. Raises OSError.
+
+    No job may be using the cache. If jobs have shared it, the first one's name stands for all.
+    """
+    marks = get_writes.marks_in(directory)
+    files = get_writes.written_since(marks[0], on_progress) if marks else []
+    if files:
+        top = _directory_beside(directory, killed_name([bytes(marks[0])]))
+        get_writes.move_into(top, files, on_progress, cache_stays=cache_stays)
+    for mark in reversed(marks):
+        mark.unlink()
+
+
+def _directory_beside(cache: Path, name: bytes) -> bytes:
+    """The directory of a killed job beside a cache, which is made if need be. Raises OSError."""
+    top = os.path.join(os.path.realpath(bytes(cache.parent)), name)
+    if _is_own_directory(top):
+        with suppress(FileNotFoundError):  # its new files have not been named yet
+            os.unlink(top + b"/" + TOLD_MARK)
+        return top
+
+    empty = bytes(cache) + b"/" + name
+    os.makedirs(empty, stat.S_IRWXU, exist_ok=True)
+    return move_out(empty, bytes(cache.parent), name)
+
+
+def _remove_copies(directory: Path, on_progress: OnProgress) -> None:
+    """Remove the daemon's files and all copies outside the views, but nothing of a killed job."""
+    marks = get_writes.marks_in(directory)
+    files = get_writes.written_since(marks[0], on_progress) if marks else []
+    written = {file.path for file in files}
+    above_written = {above for path in written for above in with_ancestors(os.path.dirname(path))}
+
+    for user_directory, names in _user_directories(directory):
+        of_views = (VIEW_PREFIX, KILLED_PREFIX)
+        shared = (name for name in names if not name.removeprefix(b".").startswith(of_views))
+        pending = [user_directory + b"/" + name for name in shared]
+        while pending:
+            if (path := pending.pop()) in above_written:
+                pending += [path + b"/" + name for name in os.listdir(path)]
+            elif _is_own_directory(path):
+                remove_tree(_path(path), on_progress)
+            elif path not in written:
+                with suppress(OSError):
+                    os.unlink(path)
+        remove_tree(_path(os.path.dirname(user_directory) + b"/" + _OWN), on_progress)
+
+
+def _user_directories(directory: Path) -> list[tuple[bytes, list[bytes]]]:
     """The users' directories in a directory of ``run``, with their entries. Raises OSError."""
-    cache = directory + b"/" + _FILES
+    cache = bytes(directory / FILES_NAME)
     names = os.listdir(cache) if _is_own_directory(cache) else []
     paths = (cache + b"/" + name for name in names if name != _OWN)
     return [(path, os.listdir(path)) for path in paths if _is_own_directory(path)]
 
 
-def _rescue_view(view: bytes, base: bytes, on_progress: OnProgress) -> None:
+def _set_view_aside(user_directory: bytes, view: bytes, on_progress: OnProgress) -> None:
     """Keep what a view's job has written, unless it has released the view. Raises OSError."""
-    lock = view + LOCK_SUFFIX
-    if not (_is_own_directory(view) and stat.S_ISREG(os.lstat(lock).st_mode)):
-        return
-    with open(lock, "rb") as file:
-        link_directories = links_in_lock(file.read(LOCK_FILE_MAX_BYTES))
-    if not link_directories:
-        return
+    with closing_fd(os.open(user_directory, OPEN_DIRECTORY)) as user_fd:
 
-    os.chmod(view, stat.S_IRWXU)
-    with ExitStack() as stack:
-        view_fd = os.open(view, OPEN_DIRECTORY)
-        stack.callback(os.close, view_fd)
-        keep_written(
-            view_fd,
-            os.geteuid(),
-            lambda roles: _remove_unwritten(roles, view_fd, on_progress),
-            lambda: move_out(view, base, killed_name(link_directories)),
-            on_progress,
-        )
-    os.unlink(lock)  # or else what a killed removal leaves of the view would pass for results
+        def remove_unwritten(roles: dict[bytes, Role]) -> None:
+            with opened_directory(view, user_fd) as view_fd:
+                _remove_unwritten(roles, view_fd, on_progress)
+
+        set_aside(view, user_fd, os.geteuid(), remove_unwritten, on_progress)
+        # Or else what a killed removal leaves of the view would pass for results.
+        os.unlink(view + LOCK_SUFFIX, dir_fd=user_fd)
 
 
 def _remove_unwritten(roles: dict[bytes, Role], view_fd: int, on_progress: OnProgress) -> None:
@@ -123,9 +165,8 @@ def _remove_unwritten(roles: dict[bytes, Role], view_fd: int, on_progress: OnPro
 def move_out(path: bytes, base: bytes, name: bytes) -> bytes:
     """Move a directory from a cache of ``run`` to its base, and return its path. Raises OSError."""
     os.chmod(path, stat.S_IRWXU)  # the cache no longer keeps other users out
-    target = os.path.join(os.path.realpath(base), name)
-    if os.path.lexists(target):
-        target += b"-" + os.urandom(4).hex().encode()
+    with closing_fd(os.open(base, O_PATH)) as base_fd:
+        target = os.path.join(os.path.realpath(base), free_name(name, base_fd))
     os.rename(path, target)
 
     places = [os.path.realpath(bytes(place.path)) for place in socket_places()]
@@ -205,10 +246,10 @@ def remove_expired(directories: Iterable[bytes], on_progress: OnProgress) -> Non
     from swarmcache.engine.config.loading import load_max_age_s  # few jobs get here
 
     for directory in directories:
-        with suppress(OSError, ConfigError):
-            told_s = os.lstat(directory + b"/" + TOLD_MARK).st_mtime
+        base, name = os.path.split(directory)
+        with suppress(OSError, ConfigError), closing_fd(os.open(base, O_PATH)) as base_fd:
             max_age_s = load_max_age_s(os.environ)
-            if max_age_s is not None and told_s + max_age_s < time.time():
+            if max_age_s is not None and was_told_before(time.time() - max_age_s, name, base_fd):
                 remove(directory, on_progress)
 
 

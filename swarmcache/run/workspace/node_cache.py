@@ -7,6 +7,7 @@
     .daemon             locked by the member that runs the daemon
     .joining            locked while a member joins or leaves; as old as the latest member
     .saved              the paths of the files that members have added and saved
+    .unsaved-SWARM      one for each job that may have written into a copy (``get_writes``)
 
 Members also hold a shared ``flock`` on the directory, so that it is no ``leftover``.
 
@@ -27,7 +28,7 @@ from pathlib import Path
 
 from swarmcache.run.reports import clean_up_pulse
 from swarmcache.run.workspace import leftovers, owners
-from swarmcache.run.workspace.killed_files import remove_cache
+from swarmcache.run.workspace.killed_files import remove_cache, rescue_from_kept_cache
 from swarmcache.system.files.own_directory import open_own_directory
 from swarmcache.system.locks import try_lock
 from swarmcache.values.locations import SWARM_SOCKET_NAME
@@ -64,6 +65,8 @@ class NodeCache:
                         return False
 
                     self._found_members = bool(others)
+                    if not others:
+                        rescue_from_kept_cache(self.path)
                     os.utime(".joining", dir_fd=self.fd)
                     self._joined_ns = self._last_join_ns()
                     owners.clear_owner(self.path)

@@ -119,6 +119,17 @@ def test_the_next_job_says_once_where_the_files_are_and_rm_removes_them(here, ne
     assert (here.call(SWARMCACHE, "rm", top).returncode, top.exists()) == (0, False)
 
 
+@with_caches("new", "kept", "shared")
+def test_what_a_killed_job_has_written_into_a_copy_from_get_stays(here):
+    job = here.start("--data=OTHER=case/deep")
+    job.ask(f"C=$({SWARMCACHE} get --strict case); {WRITE}; chmod u+w $C/large; echo 1 >$C/large")
+    job.kill()
+
+    (top,) = here.named_in(here.run("--data=C=case", "true").stderr)
+
+    assert here.written_in(top) == WRITTEN | {"large": "1\n"}
+
+
 @with_caches("new", "permanent")
 def test_a_job_without_output_leaves_the_message_to_the_next(here):
     here.kill_after(WRITE)
@@ -131,7 +142,11 @@ def test_a_job_without_output_leaves_the_message_to_the_next(here):
 
 @with_caches("new", "kept", "permanent")
 def test_a_killed_job_that_only_read_leaves_nothing(here):
-    here.kill_after("cat $C/log >/dev/null; mkdir $C/__pycache__; touch $C/__pycache__/a $C/a.lock")
+    write(here.directory, {"other/small": "x", "other/large": "y" * (2 << 20), "single": "z"})
+    here.kill_after(
+        f"cat $C/log >/dev/null; {SWARMCACHE} get --strict other single >/dev/null;"
+        " mkdir $C/__pycache__; touch $C/__pycache__/a $C/a.lock"
+    )
 
     assert here.named_in(here.run("--data=C=case", "true").stderr) == []
     assert list(here.directory.glob("cache/swarmcache-killed-*")) == []

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import fcntl
 import os
-import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.records.charges import Totals, Usage
-from swarmcache.directories.records.written import Role, keep_written
+from swarmcache.directories.records.killed import set_aside, was_told_before
+from swarmcache.directories.records.written import Role
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.open_paths import paths_in_use
-from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.directories.views.daemon.filling import FillResult, ViewFiller
 from swarmcache.directories.views.daemon.merging import FillOptions
 from swarmcache.directories.views.daemon.view import View, tops_of_killed, tops_of_views
@@ -31,8 +31,6 @@ from swarmcache.values.views import (
     HANDOVER_S,
     LOCK_FILE_MAX_BYTES,
     LOCK_SUFFIX,
-    TOLD_MARK,
-    killed_name,
     links_in_lock,
 )
 
@@ -79,28 +77,18 @@ class Views:
 
         Returns whether it is renamed.
         """
-        links = links_in_lock(files.read(view.top + LOCK_SUFFIX, LOCK_FILE_MAX_BYTES) or b"")
-        if not (links and is_directory(files.status(view.top))):
-            return False
-
-        top = b"/" + killed_name(links)
-        if files.status(top) is not None:
-            top += b"-" + secrets.token_hex(4).encode()
 
         def remove_unwritten(roles: dict[bytes, Role]) -> None:
             kept = (path for path, role in roles.items() if role in (Role.WRITTEN, Role.RECORD))
             view.empty(files, on_progress, {view.top + b"/" + path for path in kept})
 
-        def rename() -> None:
-            parent_fd = files.directory(b"")
-            os.rename(view.top[1:], top[1:], src_dir_fd=parent_fd, dst_dir_fd=parent_fd)
-
-        files.make_removable(view.top)
-        with closing_fd(os.dup(files.directory(view.top))) as view_fd:
-            if not keep_written(view_fd, view.user.uid, remove_unwritten, rename, on_progress):
-                return False
-        self._view(view.user, top).measure(files)
-        return True
+        if files.status(view.top) is None:
+            return False
+        with closing_fd(os.dup(files.directory(b""))) as user_fd:
+            name = set_aside(view.top[1:], user_fd, view.user.uid, remove_unwritten, on_progress)
+        if name:
+            self._view(view.user, b"/" + name).measure(files)
+        return bool(name)
 
     def tops(self, user: User) -> list[bytes]:
         """The user's views, and the directories of that user's killed jobs."""
@@ -130,8 +118,8 @@ class Views:
         """Remove the files of killed jobs of which their users were told before this time."""
         for view in self.killed(None):
             with self._disk.visiting(view.user, "examine a killed job's files") as files:
-                told = files.status(view.top + b"/" + TOLD_MARK)
-            if told is not None and told.st_mtime < until_s:
+                has_expired = was_told_before(until_s, view.top[1:], files.directory(b""))
+            if has_expired:
                 self.remove_killed(view)
 
     def fill(

@@ -11,6 +11,7 @@ import pytest
 from swarmcache.directories.records.given import GIVEN_PREFIX, encode_given
 from swarmcache.errors import DaemonRefused
 from swarmcache.run.workspace import killed_files, leftovers
+from swarmcache.run.workspace.get_writes import UnsavedMark
 from swarmcache.run.workspace.places import Place
 from swarmcache.run.workspace.view_locks import reset_if_killed, take_view
 from swarmcache.values.locations import EXTRACTIONS_ROOT
@@ -98,7 +99,7 @@ def test_a_link_in_place_of_a_lock_file_is_not_followed(view, tmp_path):
 
 
 def test_on_a_full_disk_the_copies_go_first_and_the_results_never(view, tmp_path, monkeypatch):
-    def full(*_):
+    def full(*_, **__):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     write(view.parent, {"nfs/copy": "x", f"{view.name}/result": "1"})
@@ -109,6 +110,49 @@ def test_on_a_full_disk_the_copies_go_first_and_the_results_never(view, tmp_path
 
     assert "result" in names and not names & {"copy", "input"}
     assert sweep(tmp_path) == [f"{KILLED}/result"]
+
+
+def mark_of(view):
+    return UnsavedMark(view.parents[2], f"{PREFIX}7-ab", 0)
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_a_write_into_a_copy_from_get_stays_unless_its_job_has_saved_it(view, tmp_path, has_saved):
+    write(view.parent, {"d/result": "1"})
+    mark_of(view).set()
+    if has_saved:
+        mark_of(view).clear()
+
+    assert sweep(tmp_path) == [f"{KILLED}/d/result"] * (not has_saved)
+
+
+def test_a_write_into_a_copy_replaces_nothing_from_the_tree_and_follows_no_link(view, tmp_path):
+    write(tmp_path, {"outside/x": "original"})
+    write(view, {"d/result": "tree", "d/both": "1"})
+    (view / "link").symlink_to(tmp_path / "outside")
+    write(view.parent, {"d/result": "get", "link/x": "get"})
+    os.link(view / "d/both", view.parent / "d/both")
+    mark_of(view).set()
+
+    names = ["d/both", "d/result", "link", "replaced-copies/d/result", "replaced-copies/link/x"]
+    assert sweep(tmp_path) == [f"{KILLED}/{name}" for name in names]
+    assert (tmp_path / "base" / KILLED / "d/result").read_text() == "tree"
+    assert (tmp_path / "outside/x").read_text() == "original"
+
+
+def test_on_a_full_disk_a_write_into_a_copy_from_get_stays(view, tmp_path, monkeypatch):
+    def full(*_, **__):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    write(view.parent, {"nfs/result": "1", "nfs/__pycache__/other": "x"})
+    mark_of(view).set()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "mkdir", full)
+        names = {os.path.basename(path) for path in sweep(tmp_path)}
+
+    assert "result" in names and "other" not in names
+    assert sweep(tmp_path) == [f"{KILLED}/nfs/result"]
 
 
 def test_a_stale_link_outlasts_a_listing_but_not_the_start_of_a_job(tmp_path):
