@@ -22,8 +22,8 @@ from swarmcache.directories.records.table import CopyTable, RecordFiles, read_re
 from swarmcache.engine.layout.object_files import VERSION_ID_NAME, ObjectFiles
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.errors import LocalError
-from swarmcache.system.files.attributes import birth_of
 from swarmcache.system.files.descriptors import closing_fd
+from swarmcache.system.files.directory_identity import UNKNOWN_BIRTH, birth_of
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, Stamp
 from swarmcache.system.linux import O_PATH
 from swarmcache.values.ids import VersionId
@@ -77,7 +77,7 @@ class RecordReader:
     @cached_property
     def _births(self) -> set[int]:
         records = (cached.record for cached in self._copies.by_id.values())
-        return {birth for record in records for birth in record.births.values()}
+        return {birth for record in records for birth in record.births.values()} - {UNKNOWN_BIRTH}
 
     def is_of_job(self, path: bytes, status: os.stat_result) -> bool:
         """Whether a job has made or changed the file or link at a path in the user's directory."""

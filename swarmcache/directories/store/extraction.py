@@ -35,6 +35,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.disk_order import eviction_order
 from swarmcache.engine.wire.snapshot import is_safe_name
 from swarmcache.errors import LocalError, NoSpace
+from swarmcache.system.files.directory_identity import lasting_inode
 from swarmcache.values.locations import EXTRACTIONS_ROOT
 
 NAME_MAX_BYTES = 255
@@ -310,7 +311,7 @@ def status_checksum(base: bytes, status: os.stat_result) -> int:
 
     It changes when the entry is edited or replaced, but not when a job adds to a directory.
     """
-    fields = b"/%d %d" % (status.st_ino, status.st_mode)
+    fields = b"/%d %d" % (lasting_inode(status), status.st_mode)
     if not stat.S_ISDIR(status.st_mode):
         fields += b" %d %d %d" % (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
     return zlib.crc32(base + fields)

@@ -30,8 +30,9 @@ from swarmcache.engine.store.cache_root import CacheRoot
 from swarmcache.engine.wire.snapshot import Entry, PackedFile
 from swarmcache.system import procfs
 from swarmcache.system.confined import UNREACHABLE, link_descriptor, open_within, status_within
-from swarmcache.system.files.attributes import birth_of, own_account, set_attributes
+from swarmcache.system.files.attributes import own_account, set_attributes
 from swarmcache.system.files.descriptors import Ignoring, closing_fd
+from swarmcache.system.files.directory_identity import birth_of
 from swarmcache.system.files.disk_calls import (
     OPEN_DIRECTORY,
     exchange,

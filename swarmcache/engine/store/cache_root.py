@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 INDEX_NAME = "index.sqlite"
 _LOCK = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
-FORM = 2  # what this release stores
+FORM = 3  # what this release stores
 _FORM_MARK = re.compile(r"form-([0-9]+)(?:\.begun)?")
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
 

@@ -19,11 +19,12 @@ import msgspec
 from swarmcache.directories.records.record import PostponedRemoval, Record, Scope
 from swarmcache.directories.store.extraction import entries_of, status_checksum
 from swarmcache.directories.store.registry import Registry
-from swarmcache.directories.store.user_files import UserFiles
+from swarmcache.directories.store.user_files import UserFiles, is_directory
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.cache_root import FORM
 from swarmcache.errors import NoSpace
+from swarmcache.system.files.directory_identity import is_overlay
 from swarmcache.system.files.disk_calls import Stamp, disk_errors
 from swarmcache.values.paths import with_ancestors
 
@@ -152,7 +153,42 @@ def _convert_from_0_15(registry: Registry) -> None:
     _convert_claims(registry)
 
 
-MIGRATIONS: dict[int, Callable[[Registry], None]] = {1: _retire_extractions, 2: _convert_from_0_15}
+def _drop_inodes_of_directories(registry: Registry) -> None:
+    """Migration 3: on an overlay, takes the inode numbers of directories out of the records.
+
+    0.16.0 recognised a directory by that number; see ``directory_identity.py``.
+    """
+    if not is_overlay(os.fstat(registry.replicas.root.fd).st_dev):
+        return
+
+    for cached in registry.all():
+        record = cached.record
+        with registry.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
+            record.births = {name: files.birth(record.path_of(name)) for name in record.births}
+            record.status_checksums = {
+                directory: _without_inodes(record, files, directory)
+                for directory in record.status_checksums
+            }
+        registry.save(cached)
+
+
+def _without_inodes(record: Record, files: UserFiles, directory: bytes) -> bytes:
+    """The status checksums of an extraction's directory, with today's for its subdirectories."""
+    converted = {}
+    for base, status in entries_of(record, files, directory):
+        if is_directory(status):
+            old_checksum = zlib.crc32(b"%s/%d %d" % (base, status.st_ino, status.st_mode))
+            converted[old_checksum] = status_checksum(base, status)
+
+    recorded = array("I", record.status_checksums[directory])
+    return array("I", (converted.get(checksum, checksum) for checksum in recorded)).tobytes()
+
+
+MIGRATIONS: dict[int, Callable[[Registry], None]] = {
+    1: _retire_extractions,
+    2: _convert_from_0_15,
+    3: _drop_inodes_of_directories,
+}
 assert list(MIGRATIONS) == list(range(1, FORM + 1)), "each form has its migration"
 
 

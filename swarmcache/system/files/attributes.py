@@ -8,7 +8,6 @@ import stat
 import struct
 from functools import cache
 
-from swarmcache.system.files.server_stat import birth_ns
 from swarmcache.system.logic.copy_modes import (
     NO_ID,
     Account,
@@ -81,11 +80,6 @@ def _within_acl(st_mode: int, acl: bytes) -> int:
         if tag in (USER, GROUP) and denies:
             st_mode &= ~withheld
     return st_mode
-
-
-def birth_of(fd: int) -> int:
-    """A number that tells an open directory from others that have had its path. Raises OSError."""
-    return hash((os.fstat(fd).st_ino, birth_ns(fd)))
 
 
 def set_attributes(fd: int, wanted: CopyAttributes) -> None:

@@ -6,8 +6,11 @@ from contextlib import ExitStack
 
 import pytest
 
+from swarmcache.directories.store.extraction import Extractions
 from swarmcache.engine.layout.user_tree import UserTree
+from swarmcache.system.files import directory_identity
 from testbed.box import require, wait_until
+from tests.support.directories.cached_trees import Tree, reopening
 from tests.support.disk_helpers import ME
 from tests.support.local_daemons import LocalDaemons
 from tests.support.run.jobs import run
@@ -61,6 +64,31 @@ def test_a_daemon_shows_an_open_copy_as_in_use_and_removes_it_later(tmp_path, ov
         assert node.run("rm", tmp_path / "large").returncode == 0
 
     assert not os.path.lexists(copy)
+
+
+@pytest.mark.parametrize("is_of_0_16", [False, True])
+def test_directories_are_recognised_when_they_get_other_inodes(overlay, monkeypatch, is_of_0_16):
+    with reopening(overlay / "cache") as reopen:
+        with monkeypatch.context() as patch:
+            if is_of_0_16:
+                patch.setattr(directory_identity, "is_overlay", lambda _: False)
+            cache = reopen()
+            Tree("/nfs/set", {"cat/1": b"c", "dog/1": b"d"}).get(cache)
+            build = Extractions(cache.trees).begin(ME, b"archive", 4096, 3)
+            os.mkdir(build.path + b"/sub")
+            build.commit()
+        if is_of_0_16:
+            (overlay / "cache/.swarmcache/form-3").unlink()
+        cache = reopen()
+        (cat,) = overlay.glob("cache/*/nfs/set/cat")
+        inode = cat.stat().st_ino
+
+        subprocess.run(["mount", "-o", "remount", overlay], check=True)  # drops unused entries
+
+        assert cat.stat().st_ino != inode
+        Tree("/nfs/set", {"dog/1": b"d"}).get(cache)
+        assert os.listdir(cat.parent) == ["dog"]
+        assert Extractions(cache.trees).lookup(ME, b"archive") == build.path
 
 
 def test_the_links_to_a_lost_object_are_found(overlay):

@@ -128,6 +128,7 @@ def test_every_file_is_served_again_after_any_index_loss(
     assert sorted(os.listdir(root / ".swarmcache")) == [
         "form-1",
         "form-2",
+        "form-3",
         "index.sqlite",
         "index.sqlite.spare",
         "lock",
