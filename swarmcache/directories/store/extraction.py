@@ -17,9 +17,8 @@ import re
 import secrets
 import stat
 import time
-import zlib
 from array import array
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from copy import copy
 from weakref import WeakKeyDictionary
@@ -29,13 +28,13 @@ from swarmcache.directories.store.building.admission import ReservedRoom, demand
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.eviction import extraction_key
 from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.status_checksums import entries_of, status_checksum
 from swarmcache.directories.store.store import DirectoryStore
-from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.directories.store.user_files import is_directory
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.disk_order import eviction_order
 from swarmcache.engine.wire.snapshot import is_safe_name
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.system.files.directory_identity import lasting_inode
 from swarmcache.values.locations import EXTRACTIONS_ROOT
 
 NAME_MAX_BYTES = 255
@@ -293,28 +292,6 @@ def has_additions(disk: Registry, record: Record) -> bool:
             len(list(entries_of(record, files, directory))) > len(array("I", checksums))
             for directory, checksums in record.status_checksums.items()
         )
-
-
-def entries_of(
-    record: Record, files: UserFiles, directory: bytes
-) -> Iterator[tuple[bytes, os.stat_result]]:
-    """The names in a directory with their status. The top directory also lists itself, as ""."""
-    top = record.path_of(directory)
-    paths = [path for path, _ in files.walk(top, lambda _: False)]
-    for path in paths if directory else [top, *paths]:
-        if (status := files.status(path)) is not None:
-            yield path[len(top) + 1 :], status
-
-
-def status_checksum(base: bytes, status: os.stat_result) -> int:
-    """A checksum of an entry's base name and status.
-
-    It changes when the entry is edited or replaced, but not when a job adds to a directory.
-    """
-    fields = b"/%d %d" % (lasting_inode(status), status.st_mode)
-    if not stat.S_ISDIR(status.st_mode):
-        fields += b" %d %d %d" % (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-    return zlib.crc32(base + fields)
 
 
 def _is_named(record: Record, user: User, name: bytes) -> bool:

@@ -7,7 +7,7 @@ Example: two requests have cached ``/data`` and ``/data/train``. Removing the fi
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import chain
 
 from swarmcache.directories.records.record import CachedDirectory, Record, Scope
@@ -24,11 +24,13 @@ def remove_copy(
     others: Sequence[CachedDirectory],
     take: Callable[[bytes], bool] | None,
     keeps_files: bool,
+    spared: Collection[bytes],
 ) -> None:
     """Remove a copy with what jobs added, but no replica or entry of ``others``.
 
     What jobs added within another directory's copy stays with that one. ``take``: see
-    ``TreeEditor.erase``. Raises OSError, LocalError.
+    ``TreeEditor.erase``. With ``spared`` paths, what was rescued stays too.
+    Raises OSError, LocalError.
     """
     record = cached.record
     roots = [other.record.root for other in others if other.record.scope is Scope.DIRECTORY]
@@ -39,7 +41,7 @@ def remove_copy(
         return 0 < replaced_ns < status.st_ctime_ns and editor.is_of_job(files, path, status)
 
     def stays(path: bytes) -> bool:
-        status = None if keeps_files else files.status(path)
+        status = None if keeps_files or path in spared else files.status(path)
         if status is None or editor.replica_at(path, status) or any(o.owns(path) for o in others):
             return True
         if any(is_within(path, root) for root in roots):
@@ -51,7 +53,8 @@ def remove_copy(
         if not stays(path):
             editor.remove_extra_link(files, path)
     editor.erase(files, swap_directory(record))
-    editor.erase_rescued(files, record.root, [other.record.root for other in others])
+    if not spared:
+        editor.erase_rescued(files, record.root, [other.record.root for other in others])
     if record.scope is Scope.SELECTION:
         _remove_listed(files, cached, stays)
     else:

@@ -17,8 +17,8 @@ from contextlib import suppress
 import msgspec
 
 from swarmcache.directories.records.record import PostponedRemoval, Record, Scope
-from swarmcache.directories.store.extraction import entries_of, status_checksum
 from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.status_checksums import entries_of, status_checksum
 from swarmcache.directories.store.user_files import UserFiles, is_directory
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job

@@ -148,7 +148,8 @@ def forget(
 
     Removes the copies of the files at or below PATH that have been unused for the time in
     --unused-for. With that option, --node or --user, you may omit PATH to cover all files. The
-    originals, the trees of jobs and the outputs of "cf -d" are never removed.
+    originals, the trees of jobs, the files that a running job has added to a copy and the outputs
+    of "cf -d" are never removed.
 
     Only root and the user who runs the daemon may call it. It also works on a head node that runs
     the tracker but no daemon, if you can read the cluster's secret file. If that host lacks the

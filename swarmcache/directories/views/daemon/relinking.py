@@ -16,8 +16,8 @@ from contextlib import contextmanager
 
 from swarmcache.directories.records.record import CachedDirectory, Record
 from swarmcache.directories.store.checks import Examined, replica_names
-from swarmcache.directories.store.extraction import status_checksum
 from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.status_checksums import status_checksum
 from swarmcache.directories.store.user_files import UserFiles, is_directory
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import SourceChanged

@@ -219,6 +219,29 @@ def test_a_command_ends_a_claim(node, data, command, name):
         assert fill(node)
 
 
+@pytest.mark.parametrize("kind", ["directory", "part", "archive"])
+def test_forget_with_force_leaves_what_a_running_job_has_added(node, data, kind):
+    with tarfile.open(archive := data.with_suffix(".tar"), "w") as file:
+        file.add(data / "sub", "sub")
+    got = ["--extract", archive] if kind == "archive" else [data]
+    named = {"directory": data, "part": data / "sub", "archive": archive}[kind]
+
+    with job(node, *got) as path:
+        (path / "sub/last.pt").write_text("state")
+        node.wait_until_idle()
+        for _ in range(2):
+            assert node.run("forget", "--force", "--unused-for=0", named).returncode == 0
+            assert content(path / "sub") == {"last.pt": b"state"}
+
+        if kind == "directory":
+            assert fill(node)
+            with job(node, data):
+                assert content(path) == content(data) | {"sub/last.pt": b"state"}
+
+    node.run("forget", "--unused-for=0", named)
+    assert not (path / "sub").exists()
+
+
 @pytest.mark.parametrize(("got", "named"), [("", ""), ("", "sub"), ("large", "")])
 def test_forget_keeps_what_a_running_job_has_got_and_names_the_job(node, data, got, named):
     with job(node, data / got, variables={"SLURM_JOB_ID": str(os.getpid())}) as path:
