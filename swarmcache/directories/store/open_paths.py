@@ -21,11 +21,14 @@ _CONTINUES = re.compile(rb"[\w\x80-\xff]|[.-]+\w")
 class UsedPaths:
     """Contains a path if a process uses it or something below it."""
 
-    def __init__(self, paths: Mapping[bytes, int], words: Mapping[bytes, int]) -> None:
+    def __init__(
+        self, paths: Mapping[bytes, int], words: Mapping[bytes, int], cpu_s: float = 0.0
+    ) -> None:
         """``paths`` are known to be in use; ``words`` are texts that may mention further paths.
 
-        Each has the id of a process, or 0 for a mount.
+        Each has the id of a process, or 0 for a mount. ``cpu_s``: the cost of their scan.
         """
+        self.cpu_s = cpu_s
         by_pid = sorted(paths, key=paths.__getitem__)
         self._paths = {above: paths[path] for path in by_pid for above in with_ancestors(path)}
         self._words = words
@@ -64,7 +67,7 @@ def paths_in_use(cache_path: bytes, file_system: FileSystem, *, named: bool) -> 
     for _, point, root in mounts_of("/proc/self", {file_system}):
         seen |= _moved(inside, root, point)
     words = {word: scan.pids[word] for word in scan.words}
-    return UsedPaths(_moved(seen, cache_path, cache_path), words)
+    return UsedPaths(_moved(seen, cache_path, cache_path), words, scan.cpu_s)
 
 
 def _moved(pids: Mapping[bytes, int], old: bytes, new: bytes) -> dict[bytes, int]:

@@ -1,7 +1,7 @@
 """Says when to repeat a costly measurement: after a change, when asked, and otherwise rarely.
 
-Example: a measurement takes 1 s of CPU time. A pin on a quiet node is measured at once, and so are
-the next three changes. If changes go on, one measurement follows every 100 s.
+Example: a measurement takes 1 s of CPU time. A change on a quiet node is measured at once, and so
+are the next three. If changes go on, one measurement follows every 100 s.
 
 Invariant: unless someone asks, the cost over a long time is at most one part in ``pause_factor``.
 """
@@ -47,6 +47,10 @@ class Pacing:
         self._state, self._cost_s, self._ended_s = state, cost_s, now_s
         pause_from_s = min(max(self._paid_until_s, now_s - QUIET_PAUSE_S), now_s)
         self._paid_until_s = pause_from_s + self._pause_factor * cost_s
+
+    def note_change(self) -> None:
+        """Count it as a change although the state is the same."""
+        self._state = object()
 
     def invalidate(self) -> None:
         """Make a measurement due, whatever the last ones have cost."""

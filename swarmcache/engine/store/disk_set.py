@@ -136,15 +136,19 @@ class DiskSet:
                 directory.store.uses.release(version_id)
 
     def opened(
-        self, disk: CacheDir, rows: Iterable[tuple[VersionId, int, float]]
+        self,
+        disk: CacheDir,
+        rows: Iterable[tuple[VersionId, int, float]],
+        open_files: OpenFiles | None = None,
     ) -> set[VersionId]:
         """The replicas that a process has open, given each one's id, inode and time of creation."""
+        open_files = open_files or self.open_files
         ids, created_s = {}, {}
         for version_id, inode, row_created_s in rows:
             file = (disk.root.file_device, inode)
             ids[file], created_s[file] = version_id, row_created_s
         with disk_errors("find out which files are in use"):
-            return {ids[file] for file in self.open_files.among(created_s)} if ids else set()
+            return {ids[file] for file in open_files.among(created_s)} if ids else set()
 
     # --- calling all directories ------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Hashable
 from contextlib import suppress
 
+from swarmcache.directories.store.protection import ProcessScans
 from swarmcache.directories.store.stays import USES, Reason, Stay, Stays
 from swarmcache.engine.logic.pin_owners import OWNER_MIN
 from swarmcache.engine.store.cache_dir import CacheDir
@@ -21,7 +22,7 @@ from swarmcache.engine.store.index.rows import Occupant
 from swarmcache.engine.store.space import allocated_bytes
 from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, disk_errors
-from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.system.files.in_use import FILES_MAX, OpenFiles
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, VersionId
 from swarmcache.values.path_expansion import user_name
@@ -30,12 +31,29 @@ from swarmcache.values.usage import UsageByUser, Use
 Keeper = tuple[Reason, str]  # with the name of a user
 
 
-def measure_usage(disks: DiskSet) -> UsageByUser:
+class Sightings:
+    """What processes use, from one look into /proc, which several measurements may share.
+
+    The look is taken when it is first needed.
+    """
+
+    def __init__(self, disks: DiskSet) -> None:
+        file_systems = (disk.store.use_check.file_system for disk in disks.in_use)
+        self.open_files = OpenFiles(file_systems, scans_once=True)
+        self.paths: ProcessScans = {}
+
+    @property
+    def cpu_s(self) -> float:
+        """What the look has cost so far."""
+        return self.open_files.cpu_s + sum(paths.cpu_s for paths in list(self.paths.values()))
+
+
+def measure_usage(disks: DiskSet, sightings: Sightings | None = None) -> UsageByUser:
     """The usage of all disks that work. Takes a few seconds for each million files.
 
     Raises LocalError.
     """
-    tally = _Tally(disks)
+    tally = _Tally(disks, sightings or Sightings(disks))
     disks.for_each(tally.add_directories)  # first, since a large file may be on another disk
     disks.for_each(tally.add_replicas)
     disks.for_each(tally.add_rest)
@@ -70,8 +88,9 @@ def _state_of_disk(disk: CacheDir) -> Hashable:
 
 
 class _Tally:
-    def __init__(self, disks: DiskSet) -> None:
+    def __init__(self, disks: DiskSet, sightings: Sightings) -> None:
         self.usage = UsageByUser()
+        self._sightings = sightings
         self._disks = disks
         self._through_directories: dict[VersionId, list[Keeper]] = defaultdict(list)
 
@@ -79,7 +98,7 @@ class _Tally:
         registry = disk.registry
         registry.claims.review()
         copies = {cached.record.directory_id: cached for cached in registry.all()}
-        in_use = registry.protection.seen_in_use(copies)
+        in_use = registry.protection.seen_in_use(copies, look=self._sightings.paths)
         stays = Stays(registry, disk.store.newest_evictable_s()).why(copies, in_use)
 
         for summary in disk.remover.directories.summaries():
@@ -117,9 +136,8 @@ class _Tally:
             for batch in batches(unclear, FILES_MAX):
                 known |= stays.why(batch)
             unclaimed = (row for row in page if not row.is_marked)  # a claim ranks above use
-            opened = self._disks.opened(
-                disk, ((row.version_id, row.inode, row.created_s) for row in unclaimed)
-            )
+            files = ((row.version_id, row.inode, row.created_s) for row in unclaimed)
+            opened = self._disks.opened(disk, files, self._sightings.open_files)
 
             for row in page:
                 used_s = max(row.last_used_s, disk.store.uses.used_s(row.version_id))

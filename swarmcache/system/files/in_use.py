@@ -108,8 +108,10 @@ class OpenFiles:
     inode of one that was just deleted, which the scan may have seen open.
     """
 
-    def __init__(self, file_systems: Iterable[FileSystem]) -> None:
+    def __init__(self, file_systems: Iterable[FileSystem], *, scans_once: bool = False) -> None:
         """``file_systems``: the file systems whose files will be queried."""
+        self.cpu_s = 0.0  # of the last scan
+        self._scans_once = scans_once
         self._file_systems = frozenset(file_systems)
         self._lock = threading.Lock()
         self._seen = Scan()
@@ -122,7 +124,8 @@ class OpenFiles:
         ``created_s``: the files, each with the time of its creation. Raises OSError.
         """
         with self._lock:
-            if time.monotonic() > self._seen_s + SEEN_MAX_S:
+            is_final = self._scans_once and self._seen_s > -math.inf
+            if not is_final and time.monotonic() > self._seen_s + SEEN_MAX_S:
                 self._scan()
             scan, began_s = self._seen, self._began_s
 
@@ -137,6 +140,7 @@ class OpenFiles:
         began_s = time.time()
         self._seen = scan_processes(self._file_systems, but=os.getpid(), identify=True)
         self._began_s, self._seen_s = began_s, time.monotonic()
+        self.cpu_s = self._seen.cpu_s
 
 
 def _seen_among(files: Iterable[FileId], scan: Scan, file_systems: Set[FileSystem]) -> set[FileId]:

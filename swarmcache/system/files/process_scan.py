@@ -53,6 +53,7 @@ class Scan:
     words: set[bytes] = field(default_factory=set)  # arguments and environment variables
     # A process for each path and word, and for the inode of each open or mapped file.
     pids: dict[bytes | int, int] = field(default_factory=dict)
+    cpu_s: float = field(default=0.0, compare=False)  # what it has cost its thread
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,7 @@ def scan_processes(
 
     ``identify``: fill in ``opened``. ``naming``: collect the ``words`` that contain this.
     """
+    began_s = time.thread_time()
     processes = [f"/proc/{pid}" for pid in procfs.process_ids() if pid != but]
     scan = _scan_roots(processes, file_systems)
     mount_ids = {mount.mount_id for mount in scan.mounts}
@@ -97,6 +99,7 @@ def scan_processes(
         scan.pids.update(dict.fromkeys(used, int(os.path.basename(process))))
     for process in _at_rest.copy().keys() - set(processes):
         _at_rest.pop(process, None)
+    scan.cpu_s = time.thread_time() - began_s
     return scan
 
 

@@ -2,6 +2,9 @@
 
 It takes two measurements: a walk that counts the loose files, and the sum of the records, which
 includes the walk's last result. ``logic/pacing.py`` says when each is repeated.
+
+The sum needs a look into /proc, which takes seconds among thousands of processes. Sums share that
+look for a time in proportion to its cost, so that a pin shows promptly on a busy node too.
 """
 
 from __future__ import annotations
@@ -12,10 +15,10 @@ import time
 from collections.abc import Awaitable, Callable, Hashable
 
 from swarmcache.engine.daemon.context import Context
-from swarmcache.engine.logic.pacing import Pacing
+from swarmcache.engine.logic.pacing import QUIET_PAUSE_S, REQUEST_PAUSE_FACTOR, Pacing
 from swarmcache.engine.store.disk_set import DiskSet
 from swarmcache.engine.store.loose_files import count_loose_files, loose_state_of
-from swarmcache.engine.store.usage import measure_usage, state_of
+from swarmcache.engine.store.usage import Sightings, measure_usage, state_of
 from swarmcache.errors import LocalError
 from swarmcache.system.clock import now_s
 from swarmcache.values.usage import UsageByUser
@@ -28,6 +31,8 @@ PAUSE_FACTOR = 100
 # The walk's cost includes the pauses between its steps, so it takes about as much.
 STEP_PAUSE_S = 0.05
 WALK_PAUSE_FACTOR = 10
+# A look into /proc is shared for this multiple of its CPU time, up to ``QUIET_PAUSE_S``.
+SIGHTINGS_FACTOR = 300
 # A request waits this long for both measurements, and half as long for the walk.
 REQUEST_WAIT_MAX_S = 2.0
 
@@ -42,6 +47,9 @@ class UsageMeter:
         self._context = context
         self._on_measured = on_measured
         self.latest = UsageByUser()
+        self._sightings: Sightings | None = None
+        self._sighted_s = 0.0
+        self._has_old_sightings = False  # ``latest`` is newer than its look into /proc
         self._walk = _Repeated(context, loose_state_of, self._count_loose, WALK_PAUSE_FACTOR)
         self._sum = _Repeated(context, state_of, self._add_up, PAUSE_FACTOR)
 
@@ -49,6 +57,7 @@ class UsageMeter:
         """The usage, measured now if that is quick, and otherwise as last measured."""
         began_s = now_s()
         await self._walk.request(REQUEST_WAIT_MAX_S / 2)
+        self._drop_sightings_after(REQUEST_PAUSE_FACTOR)
         await self._sum.request(REQUEST_WAIT_MAX_S - (now_s() - began_s))
         return self.latest
 
@@ -61,16 +70,32 @@ class UsageMeter:
         while True:
             await asyncio.sleep(POLL_S)
             await self._walk.begin_if_due()
+            self._drop_sightings_after(SIGHTINGS_FACTOR)
+            if self._has_old_sightings and self._sightings is None:
+                self._sum.pacing.note_change()
             await self._sum.begin_if_due()
 
+    def _drop_sightings_after(self, factor: float) -> None:
+        """Have the next sum look into /proc again, once this multiple of that cost has passed."""
+        shared_s = min(factor * self._sightings.cpu_s, QUIET_PAUSE_S) if self._sightings else 0.0
+        if now_s() >= self._sighted_s + shared_s:
+            self._sightings = None
+
     async def _add_up(self) -> float:
-        context = self._context
+        """Renew ``latest``. Returns the CPU time, without that of the look into /proc."""
+        context, disks = self._context, self._context.cache.disks
+        sightings = self._sightings or Sightings(disks)
+        is_shared = sightings is self._sightings
 
         def measure() -> tuple[UsageByUser, float]:
-            began_s = time.thread_time()
-            return measure_usage(context.cache.disks), time.thread_time() - began_s
+            began_s = time.thread_time() - sightings.cpu_s
+            usage = measure_usage(disks, sightings)
+            return usage, time.thread_time() - sightings.cpu_s - began_s
 
         self.latest, cpu_s = await context.on_all_disks(measure, pool=context.threads.query)
+        self._has_old_sightings = is_shared
+        if not is_shared:
+            self._sightings, self._sighted_s = sightings, now_s()
         self._on_measured()
         return cpu_s
 

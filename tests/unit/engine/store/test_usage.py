@@ -4,7 +4,8 @@ import pytest
 
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.survey import Survey
-from swarmcache.engine.store.usage import measure_usage, state_of
+from swarmcache.engine.store.usage import Sightings, measure_usage, state_of
+from swarmcache.system import procfs
 from swarmcache.system.files import in_use
 from swarmcache.values.usage import Use
 from tests.support.directories.cached_trees import ME, MIB, Tree, job_in, open_cache, store
@@ -26,6 +27,18 @@ def test_the_account_and_the_survey_see_a_job_without_a_lease(open_cache, monkey
 
     assert usage[ME.name, Use.IDLE] // MIB == usage[ME.name, Use.IN_USE] // MIB == 2
     assert {each.path for each in listed} == {b"/idle/large", b"/used/large"}
+
+
+def test_measurements_with_the_same_sightings_look_at_the_processes_once(open_cache, monkeypatch):
+    cache = open_cache()
+    store(cache, b"/file", b"1"), Tree("/d", {"file": b"1"}).get(cache)
+    sightings = Sightings(cache.disks)
+    first = measure_usage(cache.disks, sightings)
+    monkeypatch.setattr(in_use, "SEEN_MAX_S", 0)
+    monkeypatch.delattr(procfs, "process_ids")
+
+    assert measure_usage(cache.disks, sightings) == first
+    assert sightings.cpu_s > 0
 
 
 def pin_directory(cache):

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import asynccontextmanager
 from functools import partial
 from types import SimpleNamespace
 
@@ -19,7 +20,7 @@ def cache(monkeypatch):
     """A cache with a ``state``, which counts the ``looks`` at that, and notes its measurements."""
     cache = SimpleNamespace(disks=None, trees=SimpleNamespace(disks=list))
     cache.state, cache.looks, cache.measured, cache.walked = 0, 0, [], []
-    cache.reported = []
+    cache.reported, cache.look_s = [], 0.0
 
     def state_of(_disks):
         cache.looks += 1
@@ -27,8 +28,13 @@ def cache(monkeypatch):
 
     monkeypatch.setattr(usage, "state_of", state_of)
     monkeypatch.setattr(usage, "loose_state_of", lambda _: cache.state)
-    monkeypatch.setattr(usage, "measure_usage", lambda _: cache.measured.append(1) or MEASURED)
+    monkeypatch.setattr(usage, "measure_usage", lambda _, it: cache.measured.append(it) or MEASURED)
+    monkeypatch.setattr(usage, "Sightings", lambda _: SimpleNamespace(cpu_s=cache.look_s))
     monkeypatch.setattr(usage, "count_loose_files", lambda _: cache.walked.append(1) or iter(()))
+    cache.now_s = 0.0
+    monkeypatch.setattr(usage, "now_s", lambda: cache.now_s)
+    monkeypatch.setattr(usage, "POLL_S", 0)
+    monkeypatch.setattr(pacing, "REQUEST_PAUSE_FACTOR", 0)
     return cache
 
 
@@ -45,7 +51,7 @@ def meter_of(cache, tasks, call=asyncio.to_thread):
 async def test_no_request_waits_for_a_measurement_that_hangs(cache, monkeypatch):
     released, calls = threading.Event(), []
 
-    def measure(_disks):
+    def measure(_disks, _sightings):
         calls.append(released.wait(60))
         return MEASURED
 
@@ -60,28 +66,48 @@ async def test_no_request_waits_for_a_measurement_that_hangs(cache, monkeypatch)
     assert (meter.latest, calls) == (MEASURED, [True])
 
 
-async def test_the_cache_is_measured_again_only_after_a_change_or_on_request(cache, monkeypatch):
+@asynccontextmanager
+async def watching(cache):
+    """A meter that works without threads or pauses."""
+
     async def call(function):
         return function()
 
-    async def counts_after_some_looks():
-        looks = cache.looks
-        for _ in range(50):
-            await asyncio.sleep(0)
-        assert cache.looks > looks + 10
-        return len(cache.walked), len(cache.measured)
-
-    monkeypatch.setattr(usage, "POLL_S", 0)
-    monkeypatch.setattr(pacing, "REQUEST_PAUSE_FACTOR", 0)
     async with asyncio.TaskGroup() as tasks:
         meter = meter_of(cache, tasks, call)
-        watching = tasks.create_task(meter.watch())
-        assert await counts_after_some_looks() == (1, 1)
+        task = tasks.create_task(meter.watch())
+        yield meter
+        task.cancel()
+
+
+async def counts_after_some_looks(cache):
+    looks = cache.looks
+    for _ in range(50):
+        await asyncio.sleep(0)
+    assert cache.looks > looks + 10
+    return len(cache.walked), len(cache.measured)
+
+
+async def test_the_cache_is_measured_again_only_after_a_change_or_on_request(cache):
+    async with watching(cache) as meter:
+        assert await counts_after_some_looks(cache) == (1, 1)
 
         cache.state += 1
-        assert await counts_after_some_looks() == (2, 2)
+        assert await counts_after_some_looks(cache) == (2, 2)
 
         await meter.current()
-        assert await counts_after_some_looks() == (3, 3)
+        assert await counts_after_some_looks(cache) == (3, 3)
         assert len(cache.reported) == 3
-        watching.cancel()
+
+
+async def test_changes_share_a_costly_look_at_the_processes_which_is_made_up_for(cache):
+    cache.look_s = 0.5
+    async with watching(cache):
+        await counts_after_some_looks(cache)
+        cache.state += 1
+        await counts_after_some_looks(cache)
+        cache.now_s += 150
+        await counts_after_some_looks(cache)
+
+    first, after_the_change, later = cache.measured
+    assert first is after_the_change is not later
