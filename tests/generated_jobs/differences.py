@@ -514,7 +514,7 @@ def _current_since(difference, history):
             if request.by_this_job
             and request.way.place not in history.originals
             and request.way.kind in ("get-file", "get-list", "get-directory")
-            and any(is_within(name, each) for each in ways.requested_names(request.way))
+            and any(_renews(each, name, place) for each in ways.requested_names(request.way))
             and place.way.kind not in ways.ENVIRONMENTS
             and not history.mounts()
         ]
@@ -525,6 +525,12 @@ def _current_since(difference, history):
     if history.is_mounted(name):
         return min(max(since), history.started) if _is_in_cache(place, history) else history.started
     return max(since)
+
+
+def _renews(requested, name, place):
+    """Whether a request renews a name in a place. A tree does not follow that for its parent."""
+    is_above_tree = place.way.kind == "data-directory" and not is_within(requested, place.name)
+    return is_within(name, requested) and not is_above_tree
 
 
 def _has_renewed(place, history):

@@ -172,7 +172,18 @@ EDITED_FILE = Job(
         Step("read", "D", DATA),
     ),
 )
+PARENT_OF_TREE = Job(
+    "own",
+    (Entry(f"{SET}/sub/a.txt", size=20),),
+    (
+        start(Way("data-directory", "D", (f"{SET}/sub",))),
+        Step("source-write", name=f"{SET}/sub/a.txt"),
+        request("get-directory", "G", SET),
+        Step("read", "D", f"{SET}/sub/a.txt"),
+    ),
+)
 ALLOWED = {
+    "parent of a tree": (PARENT_OF_TREE, "A copy misses later changes"),
     "edited file": (EDITED_FILE, "A copy misses later changes"),
     "renamed copy": (RENAMED_COPY, "Modes"),
     "shared mount": (SHARED_MOUNT, "Mounted files are read-only"),
