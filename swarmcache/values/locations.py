@@ -61,6 +61,11 @@ EXTRACTIONS_ROOT = b"/.swarmcache-private"
 BUCKETS_ROOT = b"/swarmcache-s3"
 # Beside the destination of a ``cp``: prefix of incomplete files.
 COPY_PREFIX = ".swarmcache-cp-"
+# Tools build an index with one of these suffixes beside a file, and trust it from then on.
+INDEX_SUFFIXES = (
+    *(b".fai", b".gzi", b".bai", b".csi", b".crai", b".tbi", b".idx"),
+    *(b".amb", b".ann", b".bwt", b".pac", b".sa"),  # of bwa
+)
 
 
 def home_dir(environ: Mapping[str, str], uid: int) -> str | None:

@@ -5,7 +5,7 @@ A release raises a number only if it changes that format.
 
 # The local socket, with the sessions of directories and the relays. Change it rarely: a new number
 # makes each user reinstall the clients in their environments.
-LOCAL_PROTOCOL = 2
+LOCAL_PROTOCOL = 3
 # All that crosses the network: control messages, chunks, gossip, and the lines of ``run``'s agents.
 NETWORK_PROTOCOL = 6
 # Stands for the number of a process that states none.

@@ -4,15 +4,21 @@
 
 Example: job A has got ``x.bam`` and ``x.bai``. Both change, and job B requests only ``x.bam``. Its
 tools would find the old index beside it, so that is removed, or fetched again if A still runs.
+
+Functions and methods raise LocalError.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Container
 
+from swarmcache.chunks import FileVersion
 from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.directories.store.dependents import redirect_links
+from swarmcache.directories.store.job_indexes import is_outdated_index
 from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.single_files import has_other_version
 from swarmcache.directories.store.stays import Stays
 from swarmcache.directories.store.user_files import is_directory
 from swarmcache.engine.layout.user_tree import User
@@ -22,15 +28,13 @@ from swarmcache.values.paths import parent_of
 
 
 class OutdatedSiblings:
-    """Carries out one ``Outdated`` request on one disk. Methods raise LocalError."""
+    """Carries out one ``Outdated`` request on one disk."""
 
     def __init__(self, disk: Registry, user: User, request: Outdated) -> None:
         self._disk = disk
         self._user = user
         self._request = request
-        self._stays = Stays(disk, disk.replicas.newest_evictable_s())
-        self._wanted: dict[CachedDirectory, bool] = {}
-        self._runs: dict[Job, bool] = {}
+        self._readers = Readers(disk, user)
 
     def treat(self, path: bytes) -> bool:
         """Remove or note the copy at a path. Returns whether it stays, still outdated.
@@ -41,7 +45,7 @@ class OutdatedSiblings:
         disk, user, treatment = self._disk, self._user, self._request.treatment
         editor, replicas = disk.editor, disk.replicas
         may_go = treatment is Treatment.REMOVE or (
-            treatment is Treatment.REMOVE_UNWANTED and not self._is_wanted(path)
+            treatment is Treatment.REMOVE_UNWANTED and not self._readers.may_read(path)
         )
 
         # The lock keeps a new version from being linked between the check and the removal.
@@ -53,7 +57,7 @@ class OutdatedSiblings:
                 return False
 
             if treatment is Treatment.NOTE:
-                disk.unrenewed.setdefault((user, parent_of(path)), {})[path] = status.st_ino
+                disk.unrenewed.note(files, path)
             version_id = editor.replica_at(path, status)
             is_pinned = version_id and user.uid in replicas.index.pinned_by(version_id)
             if not may_go or is_pinned or (version_id and disk.is_held_singly(version_id)):
@@ -70,7 +74,18 @@ class OutdatedSiblings:
             disk.save_replaced(cached)
         return False
 
-    def _is_wanted(self, path: bytes) -> bool:
+
+class Readers:
+    """Tells which of a user's copies on one disk a job may read. For one request."""
+
+    def __init__(self, disk: Registry, user: User) -> None:
+        self._disk = disk
+        self._user = user
+        self._stays = Stays(disk, disk.replicas.newest_evictable_s())
+        self._wanted: dict[CachedDirectory, bool] = {}
+        self._runs: dict[Job, bool] = {}
+
+    def may_read(self, path: bytes) -> bool:
         """Whether a job may read a file, or the target of an alias."""
         disk, user = self._disk, self._user
         showing = (cached for cached in disk.covering(user, path) if cached.shows(path))
@@ -108,15 +123,47 @@ class OutdatedSiblings:
         return self._wanted[cached]
 
 
-def has_unrenewed(disk: Registry, user: User, directory: bytes) -> bool:
-    """Whether a directory still has a copy that a client has failed to renew. Raises LocalError."""
-    noted = disk.unrenewed.get((user, directory))
-    if noted is None:
-        return False
+def remove_outdated_index(disk: Registry, user: User, path: bytes, inodes: Container[int]) -> bool:
+    """Remove a file if it is a job's index of a former version, and return whether it was."""
+    with disk.visiting(user, f"remove {os.fsdecode(path)!r}") as files:
+        status = files.status(path)
+        if status is None or status.st_ino not in inodes:
+            return False
+        if not is_outdated_index(disk, files, path, status):
+            return False
+        disk.editor.remove(files, path)
+    return True
 
+
+def has_unrenewed(disk: Registry, user: User, directory: bytes, changed_ns: int) -> bool:
+    """Whether a directory has a noted copy that was made before a source changed."""
+    if not disk.unrenewed.has_notes_in(user, directory):
+        return False
     with disk.visiting(user, f"look at {os.fsdecode(directory)!r}") as files, disk.replicas.lock:
-        for path, inode in noted.items():
-            if (status := files.status(path)) and status.st_ino == inode:
-                return True
-        disk.unrenewed.pop((user, directory), None)
-    return False
+        return disk.unrenewed.any_made_before(files, directory, changed_ns)
+
+
+def note_if_wanted(disk: Registry, user: User, version: FileVersion) -> None:
+    """Note the user's copy of another version, if a job may read it."""
+    path = version.path
+    if _shows_other_version(disk, user, version) and Readers(disk, user).may_read(path):
+        with disk.visiting(user, f"look at {os.fsdecode(path)!r}") as files, disk.replicas.lock:
+            disk.unrenewed.note(files, path)
+
+
+def has_noted_other_version(disk: Registry, user: User, version: FileVersion) -> bool:
+    """Whether the user has a noted copy at the path of a version, and it is not that version."""
+    path = version.path
+    if not disk.unrenewed.has_notes_in(user, parent_of(path)):
+        return False
+    with disk.visiting(user, f"look at {os.fsdecode(path)!r}") as files, disk.replicas.lock:
+        is_noted = disk.unrenewed.is_noted(files, path)
+    return is_noted and _shows_other_version(disk, user, version)
+
+
+def _shows_other_version(disk: Registry, user: User, version: FileVersion) -> bool:
+    with disk.visiting(user, f"look at {os.fsdecode(version.path)!r}") as files:
+        linked_id = disk.editor.replica_at(version.path, files.status(version.path))
+    if linked_id is not None:
+        return linked_id != version.version_id
+    return has_other_version(disk, version, user)

@@ -34,12 +34,16 @@ class Answer(str):
       transferred bytes came from.
     * ``copy_path``: where the copy is stored, under the source's real path.
     * ``replaced``: the call replaced the user's copy of another version.
+    * ``changed_ns``: the ctime of a cached file's source.
+    * ``deferred``: the former version is still at the path. No caller of ``get`` sees this.
     """
 
     __slots__ = (
         "asked",
         "cached",
+        "changed_ns",
         "copy_path",
+        "deferred",
         "from_file_server_bytes",
         "from_peers_bytes",
         "hit",
@@ -53,7 +57,9 @@ class Answer(str):
 
     asked: str
     cached: bool
+    changed_ns: int
     copy_path: bytes
+    deferred: bool
     hit: bool
     replaced: bool
     usable: bool
@@ -83,7 +89,8 @@ class Answer(str):
         self.cached = cached
         self.copy_path = path if cached else b""
         self.hit = hit
-        self.replaced = False
+        self.replaced = self.deferred = False
+        self.changed_ns = 0
         self.usable = usable
         self.reason = reason
         self.reason_code = reason_code
@@ -162,25 +169,33 @@ class NoCopy(Answer):
 class NewCopy(Answer):
     """The answer for a file whose copy was replaced, fetched or linked for the user in this call.
 
-    It makes ``SiblingCheck`` look for outdated copies beside it. ``real_path``, ``changed_ns``: the
-    path and ctime of its source. ``in_selection``: from a selection, so ``replaced`` is unknown.
+    It makes ``SiblingCheck`` look for outdated copies beside it. ``real_path``: the path of its
+    source. ``in_selection``: from a selection, so ``replaced`` is unknown. ``latest_change_ns``:
+    the ctime of its source or, in a selection, the latest among the sources in its directory.
     """
 
-    __slots__ = ("changed_ns", "in_selection", "real_path")
+    __slots__ = ("in_selection", "latest_change_ns", "real_path")
 
-    changed_ns: int
     in_selection: bool
+    latest_change_ns: int
     real_path: bytes
 
     @classmethod
     def of(
-        cls, answer: Answer, real_path: bytes, changed_ns: int, *, in_selection: bool = False
+        cls, answer: Answer, real_path: bytes, latest_change_ns: int, *, in_selection: bool = False
     ) -> NewCopy:
         new = str.__new__(cls, answer)
         for name in Answer.__slots__:
             setattr(new, name, getattr(answer, name))
-        new.real_path, new.changed_ns, new.in_selection = real_path, changed_ns, in_selection
+        new.real_path, new.in_selection = real_path, in_selection
+        new.latest_change_ns = latest_change_ns
         return new
+
+
+def removed_indexes_note(names: list[bytes]) -> str:
+    """The warning that names a job's indexes which went with the former versions of their files."""
+    listed = ", ".join(repr(os.fsdecode(name)) for name in names)
+    return f"removed {listed}, which a job had built for a former version"
 
 
 class Progress:

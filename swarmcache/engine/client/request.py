@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from swarmcache.engine.client.answers import OnProgress
     from swarmcache.engine.client.call_hold import CallHold
     from swarmcache.engine.client.directory_options import DirectoryOptions
+    from swarmcache.engine.client.files.renewal import Failure
     from swarmcache.engine.client.files.siblings import Siblings, Sidecars
     from swarmcache.engine.client.local_socket import Connections
 
@@ -100,12 +101,21 @@ class Request:
         return None if self.end_s is None else self.end_s - self.spare_s - time.monotonic()
 
     def exchanges(
-        self, trees: Mapping[bytes, bytes] | None = None, *, streamed: bool = False
+        self,
+        trees: Mapping[bytes, bytes] | None = None,
+        *,
+        streamed: bool = False,
+        defers: bool = False,
     ) -> Exchanges:
-        """Prepare the conversations with the daemon that request each path as a file."""
+        """Prepare the conversations with the daemon that request each path as a file.
+
+        With ``defers``, the answers must pass through a ``SiblingCheck``.
+        """
         hold = None if streamed else self.hold
         arguments = (self.connections, self.paths, self.left_s(), self.on_progress, trees)
-        return Exchanges(*arguments, streamed=streamed, hold=hold, began_ns=self.began_ns)
+        return Exchanges(
+            *arguments, streamed=streamed, hold=hold, began_ns=self.began_ns, defers=defers
+        )
 
 
 class SiblingCheck:
@@ -132,19 +142,22 @@ class SiblingCheck:
         self._follower: Follower | None = None
         self._sidecars: Sidecars | None = None
         self._requested: set[bytes] = set()
-        self._unrenewed: dict[str, Answer] = {}  # ``Siblings.unrenewed``, by directory
+        self._unrenewed: dict[str, Failure] = {}  # by directory
 
     def run(self, answers: Iterable[Answer]) -> Iterator[Answer]:
         """Yield each answer once its siblings are current, and else a fallback."""
-        for answer in answers:
-            if isinstance(answer, NewCopy):
-                self._check(answer)
-            if self._unrenewed and (failure := self._unrenewed.get(os.path.dirname(answer))):
-                yield self._fall_back(answer, failure)
+        for found in answers:
+            answer = self._check(found) if isinstance(found, NewCopy) else found
+            if self._unrenewed and (failure := self._failure_affecting(answer)):
+                yield self._fall_back(answer, failure.answer)
                 continue
             if answer.cached and DATA_VARIABLE in os.environ:
                 self._follow(answer)
             yield answer
+
+    def _failure_affecting(self, answer: Answer) -> Failure | None:
+        failure = self._unrenewed.get(os.path.dirname(answer))
+        return failure if failure is not None and failure.affects(answer) else None
 
     def _fall_back(self, answer: Answer, failure: Answer) -> Answer:
         asked, code = os.fsencode(answer.asked), failure.reason_code or ReasonCode.SOURCE_CHANGED
@@ -156,15 +169,27 @@ class SiblingCheck:
         with IMPORTING:
             from swarmcache.directories.views.client.follower import Follower
 
-        def get(path: bytes) -> list[Answer]:
-            return list(self._request.replace(paths=[path], on_progress=None).exchanges().run())
-
         if self._follower is None:
             link_directory = os.fsencode(os.environ[DATA_VARIABLE])
             self._follower = Follower(link_directory, self._request.connections)
-        self._follower.follow(answer, get)
+        self._follower.follow(answer, self._get_at_once)
 
-    def _check(self, new: NewCopy) -> None:
+    def _get_at_once(self, path: bytes) -> list[Answer]:
+        """Request a file, and let it replace any former version."""
+        return list(self._request.replace(paths=[path], on_progress=None).exchanges().run())
+
+    def _select(self, paths: list[bytes]) -> Iterable[Answer]:
+        """Cache the present versions of small files as a selection."""
+        with IMPORTING:
+            from swarmcache.directories.client.selections import get_selections
+            from swarmcache.engine.client.directory_options import DirectoryOptions
+
+        options = DirectoryOptions(max_stale_s=0.0)
+        request = self._request.replace(paths=paths, on_progress=None, options=options)
+        return get_selections(request, files_min=1).values()
+
+    def _check(self, new: NewCopy) -> Answer:
+        """Renew the siblings of a new copy, and then put a deferred one in place."""
         with IMPORTING:
             from swarmcache.engine.client.files.siblings import Siblings, Sidecars
 
@@ -176,7 +201,7 @@ class SiblingCheck:
         siblings = kind(self._request.connections, new, self._current, self._request.end_s)
         is_file = self._kind is None
         if is_file:
-            siblings.renew_sidecars(self._sidecars, self._requested)
+            siblings.check_sidecars(self._sidecars, self._requested)
 
         key = (os.path.dirname(new), new.replaced, new.in_selection)
         if key not in self._checked:
@@ -185,8 +210,34 @@ class SiblingCheck:
                 siblings.complete_directory()
                 siblings.restore_corrupt()
             siblings.check()
-        if siblings.unrenewed is not None:
-            self._unrenewed[os.path.dirname(new)] = siblings.unrenewed
+
+        if failure := siblings.renew(self._select):
+            directory = os.path.dirname(new)
+            self._unrenewed[directory] = min(
+                failure, self._unrenewed.get(directory, failure), key=lambda each: each.since_ns
+            )
+
+        may_link = new.deferred and self._failure_affecting(new) is None
+        answer = self._link(new) if may_link else new
+        siblings.remove_outdated_indexes(answer)
+        return answer
+
+    def _link(self, new: NewCopy) -> Answer:
+        """Put a deferred copy in place. The answer keeps the figures of its transfer."""
+        new.deferred = False
+        if new.copy_path in self._current:  # it was renewed as the sibling of another
+            return new
+
+        (linked,) = self._get_at_once(os.fsencode(new.asked))
+        if linked.cached:
+            linked.hit &= new.hit
+            linked.replaced = True
+            linked.reason = linked.reason or new.reason
+            linked.from_peers_bytes += new.from_peers_bytes
+            linked.from_file_server_bytes += new.from_file_server_bytes
+
+        is_on_other_disk = os.path.dirname(linked) != os.path.dirname(new)
+        return self._check(linked) if is_on_other_disk and isinstance(linked, NewCopy) else linked
 
 
 class Held:
@@ -222,8 +273,8 @@ def holding(request: Request, stage: Stage) -> Iterator[Answer]:
 
 
 def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:
-    """Request each path as a file. ``trees``: see ``BaseClient.get_all``."""
-    return in_time(request, lambda each: each.exchanges(trees).run())
+    """Request each path as a file, for a ``SiblingCheck``. ``trees``: see ``get_all``."""
+    return in_time(request, lambda each: each.exchanges(trees, defers=True).run())
 
 
 def in_time(request: Request, stage: Stage) -> Iterator[Answer]:

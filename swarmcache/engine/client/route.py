@@ -257,7 +257,7 @@ def _get_at_once(request: Request) -> Iterator[Answer]:
     def fill(report: OnProgress) -> None:
         reporting = request.replace(on_progress=report) if report else request
         if tries_files_first(request):
-            answers = SiblingCheck(reporting).run(reporting.exchanges().run())
+            answers = SiblingCheck(reporting).run(reporting.exchanges(defers=True).run())
             for index, answer in enumerate(answers):
                 if not isinstance(answer, NoFile):
                     ready[index] = answer

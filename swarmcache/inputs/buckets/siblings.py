@@ -1,9 +1,10 @@
 """The check of ``engine/client/files/siblings.py`` for a new copy of an object.
 
 An outdated copy beside it is fetched again if that adds little to the caller's wait.
-Any other file that differs from the bucket stays, with a warning.
+Any other file that differs from the bucket stays, with a warning, except for a job's index of a
+former version.
 
-Invariant: nothing is removed, because a running job may have the copy as its input.
+Invariant: no copy is removed, because a running job may have it as its input.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.buckets.failures import RequestFailed
 from swarmcache.inputs.buckets.urls import BucketUrl, LiteralUrl
 from swarmcache.values.batches import batches
+from swarmcache.values.locations import INDEX_SUFFIXES
 
 _SECOND_NS = 10**9  # the endpoint tells when an object has changed only in whole seconds
 _OUTAGE_MAX_S = 5.0  # the caller's own object is there already
@@ -65,6 +67,11 @@ class ObjectSiblings(Siblings):
         """Renew these files in batches, and return whether the others are worth a check too."""
         siblings = self._oldest_first(names)
         has_renewed = False
+
+        for url, status in siblings:
+            if url.endswith(INDEX_SUFFIXES):  # the daemon tells which of them jobs have built
+                path = os.path.join(self._directory, os.path.basename(url))
+                self._indexes_of_jobs[path] = (status.st_ino, url)
 
         for batch in batches(siblings, SAMPLE_MAX):
             outdated = list(filter(None, side_by_side(self._if_outdated, batch)))

@@ -13,7 +13,7 @@ Imported on every cache hit: see ``local_socket.py``.
 
 Invariant: a path with ``cached`` set was named by a daemon of this user or of root, exists, is
 readable and has the size of the source, and the source was the same file version after the
-transfer.
+transfer. With ``deferred``, that file version is cached, but not yet at the path.
 """
 
 from __future__ import annotations
@@ -146,6 +146,7 @@ class Exchanges:
         streamed: bool = False,
         hold: CallHold | None = None,
         began_ns: int | None = None,
+        defers: bool = False,
     ) -> None:
         """Queue the paths, without opening any.
 
@@ -154,9 +155,11 @@ class Exchanges:
         ``streamed``: no job gets the paths, so ``cache.min_age`` need not keep the copies.
         ``hold``: keeps the copies until the whole call returns.
         ``began_ns``: when the call began, if a batch may have fetched its files since.
+        ``defers``: see ``Get`` in ``wire/local.py``. The caller completes the ``deferred`` answers.
         """
         self._connections = connections
         self._streamed = streamed
+        self._defers = defers
         self._hold = hold
         self._roots = roots or {}
         names = current_names()
@@ -403,9 +406,8 @@ class Exchanges:
             self._give_up([exchange], self._fault)
             return
         try:
-            self.in_flight.ask(
-                exchange, tree=self._roots.get(exchange.asked), streamed=self._streamed
-            )
+            tree = self._roots.get(exchange.asked)
+            self.in_flight.ask(exchange, tree=tree, streamed=self._streamed, defers=self._defers)
         except NoDescriptor as error:
             self._ask_later(exchange, error)
         except DaemonUnavailable as error:
@@ -492,7 +494,8 @@ class Exchanges:
             exchange.asked.note_change()
 
         is_final_fallback = not answer.cached and not retry
-        if answer.cached and (fault := check_copy(answer.copy_path, exchange.source)):
+        is_at_path = answer.cached and not answer.deferred
+        if is_at_path and (fault := check_copy(answer.copy_path, exchange.source)):
             self._fall_back(exchange, fault, ReasonCode.COPY_UNUSABLE)
         elif answer.hit or is_final_fallback:
             self._answer(exchange, answer)
@@ -548,6 +551,7 @@ class Exchanges:
             self._report(exchange.progress)
 
         source = exchange.source
+        answer.changed_ns = source.changed_ns
         if answer.cached and exchange.asked not in self._roots:
             answer = self._with_requested_name(answer, source)
         self._sources.answered.append(source)

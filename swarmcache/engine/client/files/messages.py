@@ -119,7 +119,8 @@ class Exchange(_Conversation):
             from_peers_bytes=int(message.get("from_peers_bytes", 0)),
             from_file_server_bytes=int(message.get("from_file_server_bytes", 0)),
         )
-        answer.replaced = message.get("replaced") is True
+        answer.deferred = message.get("deferred") is True
+        answer.replaced = answer.deferred or message.get("replaced") is True
         return answer
 
 

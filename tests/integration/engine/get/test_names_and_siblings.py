@@ -12,9 +12,10 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.files import link_names, siblings
+from swarmcache.engine.client.files.messages import InFlight
+from swarmcache.engine.client.files.renewal import SELECTED_MIN
 from swarmcache.engine.client.files.siblings import SAMPLE_MAX
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
@@ -27,6 +28,7 @@ from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, Loc
 
 LARGE_BYTES = 2 << 20  # not packed
 WHOLE_DISK = "[cache]\nmax_usage = '99%'\nmin_free = 0\n"
+TIGHT_BYTES = 12 << 20
 
 
 @pytest.fixture(scope="module")
@@ -40,6 +42,16 @@ def node(tmp_path_factory):
 def client(node):
     with swarmcache.Client(bytes(node.socket)) as client:
         yield client
+
+
+@pytest.fixture(scope="module")
+def tight(tmp_path_factory):
+    """The client of a daemon with room for small files only."""
+    with LocalDaemons(tmp_path_factory.mktemp("tight")) as local:
+        local.start_tracker()
+        node = local.start_daemon("node", f"[cache]\nmax_usage = {TIGHT_BYTES}\nmin_free = 0\n")
+        with swarmcache.Client(bytes(node.socket)) as client:
+            yield client
 
 
 def write(path, text):
@@ -555,35 +567,154 @@ def test_an_outdated_sibling_is_fetched_for_a_job_and_else_removed(
     assert not has_job or (copy.read_text(), copy.samefile(labels)) == ("newer", False)
 
 
+# --- renewals that fail --------------------------------------------------------------------------
+
+
+def rewrite(*paths, too_large=None):
+    for path in paths:
+        write(path, "newer")
+    if too_large:
+        too_large.write_bytes(b"x" * TIGHT_BYTES)
+
+
+def texts(directory):
+    return {path.name: path.read_text() for path in directory.iterdir()}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 40])
-def test_a_sibling_that_cannot_be_renewed_stays_and_the_caller_gets_originals(
-    client, tmp_path, count
+def test_a_failed_renewal_affects_only_the_files_that_have_changed(
+    tight, tmp_path, compared, count
 ):
-    labels, *files = (write(tmp_path / f"set/{number}", "old") for number in range(count + 1))
-    copy = get_list(client, [labels, *files])
-    for path in (labels, files[0]):
-        write(path, "newer")
-    refused = [Answer(bytes(labels), bytes(labels), reason="no room")]
+    weights, graph, *same = (write(tmp_path / f"set/{n}", "old") for n in range(count + 2))
+    touch(tmp_path)  # the copies are made in a later tick of the kernel's clock
+    copy = get_list(tight, [weights, graph, *same])
+    rewrite(graph, too_large=weights)
 
-    with mock.patch.object(siblings.Siblings, "_get", lambda _, paths, __: refused[: len(paths)]):
-        for _ in ("a miss", "a hit"):
-            answers = client.get_many(files)
-            assert answers == list(map(str, files))
-            assert "0' beside it is outdated: no room" in answers[0].reason
-    assert copy.read_text() == "old"
+    for _ in ("a miss", "a hit"):
+        changed, *others = tight.get_many([graph, *same])
+        assert changed == str(graph)
+        assert "0' beside it is outdated: " in changed.reason
+        assert all(answer.hit for answer in others)
+    compared.clear()
+    assert (tight.get(same[0]).hit, compared) == (True, [])
+    assert not tight.get(write(tmp_path / "set/added", "new")).cached
 
-    assert get_list(client, files).with_name(copy.name).read_text() == "newer"
+    rewrite(weights)
+    assert get(tight, graph).read_text() == copy.read_text() == "newer"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("asked", [["graph"], ["graph", "vocabulary"], ["added"]], ids=" ".join)
+@pytest.mark.parametrize("cached_by", ["file", "directory"])
+def test_a_failed_renewal_leaves_a_job_all_its_old_files(tight, tmp_path, cached_by, asked):
+    names = ["graph", "graph.idx", "vocabulary", "weights", "deleted"]
+    *changed, weights, deleted = files = [write(tmp_path / "set" / name, "old") for name in names]
+    copy = get_list(tight, files).parent if cached_by == "file" else get(tight, weights.parent)
+    rewrite(*changed, tmp_path / "set/added", too_large=weights)
+    deleted.unlink()
+    paths = [tmp_path / "set" / name for name in asked]
+
+    for _ in ("a miss", "a hit"):
+        assert tight.get_many(paths) == list(map(str, paths))
+        assert [texts(copy)[name] for name in names] == ["old"] * len(names)
+
+    rewrite(weights)
+    get_list(tight, paths)
+    assert [texts(copy).get(name) for name in names] == [*["newer"] * 4, None]
+
+
+def test_a_file_that_waits_for_its_siblings_reports_its_own_transfer(client, tmp_path):
+    files = [write(tmp_path / name, "old") for name in ("a", "b", "c")]
+    get_list(client, files)
+    rewrite(*files)
+
+    first, second = client.get_many(files[:2], strict=True)
+
+    assert (first.hit, first.replaced, first.from_file_server_bytes) == (False, True, len("newer"))
+    assert (first.deferred, second.deferred) == (False, False)
+    assert set(texts(Path(second).parent).values()) == {"newer"}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [("x.bam", "x.bam.bai"), ("x.bai", "x.bam")], ids=" after ".join)
-def test_a_sidecar_that_cannot_be_renewed_is_removed_even_under_a_job(client, tmp_path, names):
-    other, asked = (write(tmp_path / name, "old") for name in names)
-    copy, _ = client.get_many([other, asked])
-    for path in (other, asked):
-        write(path, "newer")
-    refused = [Answer(bytes(other), bytes(other), reason="no room")]
+def test_a_sidecar_that_cannot_be_renewed_is_removed_even_under_a_job(tight, tmp_path, names):
+    other, asked = (tmp_path / name for name in names)
+    copy = get(tight, write(other, "old"))
+    rewrite(asked, too_large=other)
 
-    with mock.patch.object(siblings.Siblings, "_get", lambda _, paths, __: refused[: len(paths)]):
-        assert Path(client.get(asked, strict=True)).read_text() == "newer"
+    assert get(tight, asked).read_text() == "newer"
 
     assert not os.path.lexists(copy)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_a_sidecar_that_cannot_be_renewed_holds_its_file_back_only_for_a_job(
+    tight, tmp_path, is_claimed
+):
+    data, index = write(tmp_path / "x.bam", "old"), write(tmp_path / "x.bam.bai", "old")
+    copy = get(tight, data)
+    list(tight.get_many([index]) if is_claimed else tight.iter_files([index]))
+    rewrite(data, too_large=index)
+
+    assert tight.get(data).cached != is_claimed
+
+    both_old = {"x.bam": "old", "x.bam.bai": "old"}
+    assert texts(copy.parent) == (both_old if is_claimed else {"x.bam": "newer"})
+
+
+@pytest.mark.slow
+def test_many_small_siblings_are_renewed_in_one_request(client, tmp_path):
+    files = [write(tmp_path / f"set/{n}", "old") for n in range(SELECTED_MIN + 1)]
+    copy = get(client, tmp_path / "set")
+    rewrite(*files)
+
+    with mock.patch.object(InFlight, "ask", autospec=True, side_effect=InFlight.ask) as singly:
+        get(client, files[0])
+
+    assert {call.args[1].asked for call in singly.call_args_list} == {bytes(files[0])}
+    assert texts(copy) == texts(tmp_path / "set") == texts(get(client, tmp_path / "set"))
+
+
+# --- the indexes of jobs -------------------------------------------------------------------------
+
+
+def add_files(directory, *names):
+    """Write as a job would, in an earlier tick of the kernel's clock than what follows."""
+    for name in names:
+        touch(write(directory / name, "by a job"))
+    touch(directory)
+
+
+@pytest.mark.parametrize("way", ["file", "alias", "sibling", "directory", "file of a directory"])
+def test_a_jobs_index_goes_with_its_files_former_version(client, tmp_path, way):
+    reference, notes = tmp_path / "set/ref.fa", write(tmp_path / "set/notes", "old")
+    if way == "alias":
+        link_to(write(tmp_path / "blob", "old"), reference)
+    write(reference, "old")
+    is_whole = way.endswith("directory")
+    copy = get(client, notes.parent) if is_whole else get_list(client, [reference, notes]).parent
+    add_files(copy, "ref.fa.fai", "ref.fa.bwt", "ref.fa.scores", "ref.fai", "other.fa.fai")
+    asked = {"sibling": notes, "directory": notes.parent}.get(way, reference)
+    assert get(client, asked) and (copy / "ref.fa.fai").exists()
+    rewrite(reference, notes)
+
+    answer = client.get(asked, strict=True)
+
+    (complaint,) = answer.complaints()
+    assert "removed 'ref.fa.bwt', 'ref.fa.fai', which a job had built" in complaint
+    assert set(texts(copy)) == {"notes", "ref.fa", "ref.fa.scores", "ref.fai", "other.fa.fai"}
+
+
+def test_a_jobs_index_is_found_without_a_listing(client, tmp_path, monkeypatch):
+    monkeypatch.setattr(siblings, "BYTES_PER_LS", 0)
+    monkeypatch.setattr(siblings.Siblings, "check", lambda _: None)
+    reference = write(tmp_path / "ref.fa", "old")
+    copy = get(client, reference)
+    add_files(copy.parent, "ref.fa.fai")
+    rewrite(reference)
+
+    client.get(reference, strict=True)
+
+    assert texts(copy.parent) == {"ref.fa": "newer"}

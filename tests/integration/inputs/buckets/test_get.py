@@ -18,6 +18,7 @@ from swarmcache import Client, aio
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from swarmcache.inputs.buckets.siblings import ObjectSiblings
 from testbed.box import wait_until
+from tests.support.directories.kept_files import touch
 from tests.support.inputs.buckets import FILES, MIB, content, store
 from tests.support.inputs.mock_bucket import Pause, Refuse
 from tests.support.local_daemons import COMMAND, LocalDaemons
@@ -349,6 +350,19 @@ def test_a_jobs_file_beside_a_replaced_object_stays(bucket, client):
     client.get(bucket.url("j/ref"))
 
     assert content(directory) == {"ref": b"v2", "index": b"the job's"}
+
+
+def test_a_jobs_index_beside_a_replaced_object_goes(bucket, client):
+    store(bucket, "i/", {"ref": b"v1"})
+    directory = Path(client.get(bucket.url("i/ref"))).parent
+    (directory / "ref.fai").write_bytes(b"the job's")
+    touch(directory)  # the new copy is born in a later tick of the kernel's clock
+    store(bucket, "i/", {"ref": b"v2"})
+
+    copy = client.get(bucket.url("i/ref"))
+
+    assert content(directory) == {"ref": b"v2"}
+    assert "removed 'ref.fai'" in copy.reason
 
 
 def test_many_files_of_a_job_hide_no_outdated_copy_beside_them(bucket, client):

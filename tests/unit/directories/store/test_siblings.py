@@ -1,6 +1,7 @@
 """Which outdated copies go when a client reports them."""
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -17,12 +18,15 @@ from tests.support.directories.cached_trees import (
     user_of,
     version_of,
 )
+from tests.support.directories.kept_files import touch
 from tests.support.disk_helpers import ME
 
 __all__ = ["open_cache"]  # fixture
 VERSION_ID = version_of(b"/d/file", b"old").version_id
 KEPT = {Treatment.KEEP, Treatment.NOTE}
 WANTED = {*KEPT, Treatment.REMOVE_UNWANTED}
+OF_COPIES = {*WANTED, Treatment.REMOVE}
+NEWER = replace(version_of(b"/d/other", b""), origin=f" 0 id {1 << 62}")
 # The treatments after which a copy stays.
 KEEPERS = {
     "nothing": KEPT,
@@ -34,12 +38,12 @@ KEEPERS = {
     "young directory": WANTED,
     "resting job's directory": WANTED,
     "used directory": WANTED,
-    "pin": set(Treatment),
-    "hold": set(Treatment),
+    "pin": OF_COPIES,
+    "hold": OF_COPIES,
 }
 
 
-@pytest.mark.parametrize("treatment", Treatment)
+@pytest.mark.parametrize("treatment", [each for each in Treatment if each in OF_COPIES])
 @pytest.mark.parametrize("keeper", KEEPERS)
 def test_an_outdated_copy_stays_only_for_a_keeper(open_cache, keeper, treatment):
     cache = open_cache(min_age_s=3600 if keeper == "young directory" else 0)
@@ -68,7 +72,7 @@ def test_an_outdated_copy_stays_only_for_a_keeper(open_cache, keeper, treatment)
         stays = remove_outdated(cache, path, treatment=treatment)
 
     assert stays == os.path.lexists(path) == (treatment in KEEPERS[keeper])
-    assert cache.trees.has_unrenewed_beside(ME, b"/d/other") == (treatment is Treatment.NOTE)
+    assert cache.trees.has_unrenewed_beside(ME, NEWER) == (treatment is Treatment.NOTE)
 
 
 @pytest.mark.parametrize("entry", ["added", "writable", "directory", "other inode", "missing"])
@@ -116,3 +120,73 @@ def test_a_scan_from_before_a_removal_does_not_answer_for_the_directory(open_cac
         remove_outdated(cache, path)
 
     mark.assert_called_once_with(ME, b"/d/file")
+
+
+def test_a_note_concerns_only_later_changes_and_ends_with_its_copy(open_cache):
+    cache = open_cache()
+    remove_outdated(cache, store(cache, b"/d/file", b"old"), treatment=Treatment.NOTE)
+    older = replace(NEWER, origin=" 0 id 1")
+
+    assert not cache.trees.has_unrenewed_beside(ME, older)
+    assert cache.trees.has_unrenewed_beside(ME, NEWER)
+
+    store(cache, b"/d/file", b"new")
+    assert not cache.trees.has_unrenewed_beside(ME, NEWER)
+    assert not cache.trees.disks()[0].unrenewed
+
+
+@pytest.mark.parametrize("runs", [False, True])
+def test_a_replacement_is_deferred_only_for_a_running_job(open_cache, runs):
+    cache = open_cache()
+    path, new = store(cache, b"/d/file", b"old"), version_of(b"/d/file", b"new")
+    cache.claim_files(Job(ME.uid, "7"), set(), ME, [bytes(path)])
+    cache.hooks.running_among = lambda jobs: jobs if runs else set()
+
+    cache.trees.defer_replacement(ME, new)
+
+    assert cache.trees.deferred_copy(ME, new) == (bytes(path) if runs else None)
+    assert cache.trees.deferred_copy(ME, version_of(b"/d/file", b"old")) is None
+
+
+def add(path):
+    """Write a job's file, in an earlier tick of the kernel's clock than what follows."""
+    path.unlink(missing_ok=True)
+    path.write_text("by a job")
+    touch(path)
+    touch(path.parent)
+    return path
+
+
+def test_an_update_removes_the_indexes_of_changed_files_and_of_links_to_them(open_cache):
+    cache = open_cache()
+    same = {"same": b"same", "latest": Link(b"sub/ref"), "loop": Link(b"loop")}
+    copy = Tree("/d", {"sub/ref": b"old", **same}).get(cache)
+    going, staying = ["latest.fai", "sub/ref.fai"], ["same.fai", "loop.fai", "sub.idx", "own.fai"]
+    for name in (*going, *staying, "own"):
+        add(copy / name)
+
+    tree = Tree("/d", {"sub/ref": b"new", **same})
+    build = tree.begin(cache)
+    tree.fill(cache, build)
+
+    assert build.commit().removed_indexes == list(map(os.fsencode, going))
+    assert [name for name in (*going, *staying) if (copy / name).exists()] == staying
+
+
+@pytest.mark.parametrize("index", ["older", "newer", "other inode", "copy", "edited copy"])
+def test_only_an_older_index_that_a_job_has_added_is_removed(open_cache, index):
+    cache = open_cache()
+    listed = {"ref.fai": b"index"} if index.endswith("copy") else {}
+    path = Tree("/d", {"ref": b"old", **listed}).get(cache) / "ref.fai"
+    if index != "copy":
+        add(path)
+    store(cache, b"/d/ref", b"new")
+    if index == "newer":
+        add(path)
+    inode = 1 if index == "other inode" else path.stat().st_ino
+
+    named = cache.trees.treat_outdated(
+        Outdated([bytes(path)], [inode], Treatment.REMOVE_INDEXES), ME
+    )
+
+    assert (named, path.exists()) == (([bytes(path)], False) if index == "older" else ([], True))

@@ -1,0 +1,196 @@
+"""Replaces the outdated siblings of a new copy together, or not at all.
+
+A running job has got a model's ``graph``, ``weights`` and ``vocabulary``. All three change, and
+another job requests ``graph``. The new versions are first fetched, and replace the old copies only
+once all have arrived. So if ``weights`` does not fit, the running job keeps three old files.
+
+Only the sidecar files of a copy that is in place already do not wait for the others. Such a file is
+removed if its renewal fails, or a job would read a file with the index of another version.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Container, Iterable, Set
+from contextlib import suppress
+from itertools import compress
+from typing import NamedTuple
+
+from swarmcache.engine.client.answers import Answer, NewCopy
+from swarmcache.engine.client.call_hold import CallHold
+from swarmcache.engine.client.files.exchanges import Exchanges
+from swarmcache.engine.client.files.reports import Differing, Reports
+from swarmcache.engine.client.threads import side_by_side, time_left_s
+from swarmcache.system.files.copy_times import made_ns
+
+# So many small files are requested as one selection, which costs about as much as a dozen of them.
+SELECTED_MIN = 32
+
+# Caches files as a selection, and returns the answers for those that it has.
+Select = Callable[[list[bytes]], Iterable[Answer]]
+
+
+class Failure(NamedTuple):
+    """Why outdated copies stay: the ``answer`` for one. The oldest was made at ``since_ns``."""
+
+    answer: Answer
+    since_ns: int
+
+    def affects(self, copy: Answer) -> bool:
+        """Whether a copy beside them may not fit them, because its original has changed since."""
+        return copy.replaced or copy.changed_ns >= self.since_ns
+
+
+class Renewal:
+    """One attempt to renew the ``outdated`` copies beside a ``new`` one.
+
+    ``sidecars``: the paths of those that are named like it. After ``run``, ``renewed`` has the
+    paths that show their present versions, and ``failure`` says why others stay outdated.
+    """
+
+    def __init__(
+        self,
+        reports: Reports,
+        select: Select,
+        new: NewCopy,
+        outdated: Differing,
+        sidecars: Set[bytes],
+    ) -> None:
+        self._reports = reports
+        self._select = select
+        self._new = new
+        self._outdated = outdated
+        self._sidecars = sidecars
+        self._hold = CallHold(reports.connections)  # keeps what has arrived until it is linked
+        self.renewed: set[bytes] = set()
+        self.failure: Failure | None = None
+
+    def run(self) -> None:
+        """Raises OSError, SwarmcacheError."""
+        urgent = set() if self._new.deferred else self._sidecars
+        together = [path for path in self._outdated if path not in urgent]
+        try:
+            self._replace(sorted(urgent))
+            if self._new.deferred or len(together) > 1:
+                self._replace_all_or_none(together)
+            else:
+                self._replace(together)
+        finally:
+            self._hold.end()
+
+    def _replace_all_or_none(self, paths: list[bytes]) -> None:
+        """The selection comes after the single files, since it replaces its copies at once."""
+        packed = dict.fromkeys(filter(_is_packed, paths))
+        selected = list(packed) if len(packed) >= SELECTED_MIN else []
+        single = [path for path in paths if not (selected and path in packed)]
+
+        failure = self._fetch(single)
+        if failure is None:
+            left_out = self._replace_as_selection(selected)
+            failure = self._fetch(left_out)
+            single += left_out
+
+        if failure is None:
+            self._replace(single)
+        else:
+            self._leave([path for path in paths if path not in self.renewed], failure)
+
+    def _fetch(self, paths: list[bytes]) -> Answer | None:
+        """Cache the new versions, but leave the old copies in place.
+
+        Returns the failure for one that a job may read. An original that is gone is no failure.
+        """
+        if not paths:
+            return None
+        self._reports.send(self._among(paths), "note")  # the daemon defers only for noted copies
+
+        sources = self._sources(paths)
+        links = _links_among(sources)
+        targets = dict(zip(links, side_by_side(os.path.realpath, links), strict=True))
+        real_paths = [targets.get(source, source) for source in sources]
+        held = [self._new.real_path] if self._new.deferred else []
+        answers = self._get([*held, *real_paths], defers=True)[len(held) :]
+
+        outcomes = zip(paths, answers, strict=True)
+        failed = {path: answer for path, answer in outcomes if answer.usable and not answer.cached}
+        sidecars = self._among(failed.keys() & self._sidecars)
+        removed = sidecars.keys() - self._reports.send(sidecars, "remove_unwanted").keys()
+        return next((answer for path, answer in failed.items() if path not in removed), None)
+
+    def _replace_as_selection(self, paths: list[bytes]) -> list[bytes]:
+        """Renew small files in one request, in which they travel in packs. Returns the rest."""
+        if paths:
+            answers = self._select(self._sources(paths))
+            self.renewed |= {answer.copy_path for answer in answers}.intersection(paths)
+        return [path for path in paths if path not in self.renewed]
+
+    def _replace(self, paths: list[bytes]) -> None:
+        """Renew each copy by itself. If that fails, it is removed or stays outdated."""
+        failed = self._link(paths)
+        obsolete = self._among(path for path, it in failed.items() if self._must_go(path, it))
+        removed = obsolete.keys() - self._reports.send(obsolete, "remove").keys()
+        self._link([path for path in removed if failed[path].cached])  # an alias
+
+        for path in failed.keys() - removed:
+            self._leave([path], failed[path])
+
+    def _must_go(self, path: bytes, failure: Answer) -> bool:
+        """Whether to remove an outdated copy that a job may read, after its update has failed."""
+        is_gone_or_elsewhere = failure.cached or not failure.usable
+        return is_gone_or_elsewhere or path in self._sidecars
+
+    def _link(self, paths: list[bytes]) -> dict[bytes, Answer]:
+        """Request these again. Returns the answers that have another path, such as the original."""
+        if not paths:
+            return {}
+        sources = self._sources(paths)
+        answers = zip(paths, self._get(sources, set(_links_among(sources))), strict=True)
+        failed = {path: answer for path, answer in answers if os.fsencode(answer) != path}
+        self.renewed.update(path for path in paths if path not in failed)
+        return failed
+
+    def _leave(self, paths: list[bytes], answer: Answer) -> None:
+        """Note the copies that stay outdated, and the ``answer`` that says why."""
+        times_ns = [_made_ns(path) for path in self._reports.send(self._among(paths), "note")]
+        if self.failure is not None:
+            times_ns.append(self.failure.since_ns)
+        if times_ns:
+            self.failure = Failure(answer, min(times_ns))
+
+    def _get(
+        self, sources: list[bytes], links: Container[bytes] = (), *, defers: bool = False
+    ) -> list[Answer]:
+        """Request files as parts of their directories. The ``links`` among them get aliases."""
+        roots = {path: os.path.dirname(path) for path in sources if path not in links}
+        connections, left_s = self._reports.connections, time_left_s(self._reports.end_s)
+        arguments = (connections, sources, left_s, None, roots)
+        return list(Exchanges(*arguments, hold=self._hold, defers=defers).run())
+
+    def _among(self, paths: Iterable[bytes]) -> Differing:
+        return {path: self._outdated[path] for path in paths}
+
+    def _sources(self, paths: list[bytes]) -> list[bytes]:
+        return [self._outdated[path][1] for path in paths]
+
+
+def _links_among(sources: list[bytes]) -> list[bytes]:
+    return list(compress(sources, side_by_side(os.path.islink, sources)))
+
+
+def _is_packed(copy: bytes) -> bool:
+    """Whether a copy is a small file of a directory or selection. Others are links to replicas."""
+    with suppress(FileNotFoundError):
+        return not os.path.islink(copy) and os.lstat(copy).st_nlink == 1
+    return False
+
+
+def _made_ns(copy: bytes) -> int:
+    """When a copy was made; 0 if it has just gone. Raises OSError."""
+    directory, name = os.path.split(copy)
+    with suppress(FileNotFoundError):
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            return made_ns(fd, name)
+        finally:
+            os.close(fd)
+    return 0
