@@ -140,21 +140,16 @@ class Protection:
     # --- use ------------------------------------------------------------------------------------
 
     def in_use(
-        self,
-        directory_ids: Iterable[DirectoryId],
-        *,
-        to_evict: bool = True,
-        look: ProcessScans | None = None,
+        self, directory_ids: Iterable[DirectoryId], *, look: ProcessScans | None = None
     ) -> set[DirectoryId]:
         """The copies among these that a process uses, for a removal.
 
-        ``to_evict``: besides ``seen_in_use``, test each large file with a lease. That finds the
-        processes that /proc hides, but makes a job's open with ``O_NONBLOCK`` fail meanwhile.
+        Besides ``seen_in_use``, it tests each large file with a lease. That finds the processes
+        that /proc hides, but makes a job's open with ``O_NONBLOCK`` fail meanwhile.
         """
         asked = {key: cached for key in directory_ids if (cached := self._copies.get(key))}
-        used = self.seen_in_use(asked, to_evict=to_evict, look=look)
-        unseen = asked.keys() - used if to_evict else ()
-        return used | {key for key in unseen if self._has_open_large_file(asked[key])}
+        used = self.seen_in_use(asked, look=look)
+        return used | {key for key in asked.keys() - used if self._has_open_large_file(asked[key])}
 
     def seen_in_use(
         self,

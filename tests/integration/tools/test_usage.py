@@ -256,3 +256,21 @@ def test_a_stuck_process_stops_no_command_and_is_named_to_root_and_its_owner(top
 
         assert [is_told(uid) for uid in (None, ANN, BEN)] == [True, True, False]
         assert f"process {cat.pid} ('cat') of {ANN} is stuck" in node.said()
+
+
+WITHOUT_LEASES = """
+import runpy
+from swarmcache.system.files import in_use
+in_use.UseCheck.unused = None
+runpy.run_module("swarmcache", run_name="__main__")
+"""
+
+
+def test_ls_takes_no_lease_that_could_fail_a_jobs_open(top):
+    with LocalDaemons(top) as daemons:
+        daemons.start_tracker()
+        settings = f'[file_servers.nfs]\npaths = ["{top}/sources"]\n[cache]\nmin_free = 0\n'
+        node = daemons.start_daemon("a", settings, command=[sys.executable, "-c", WITHOUT_LEASES])
+        node.get(put(top / "sources/data/large", 2 * MIB).parent)
+
+        assert [line["reason"] for line in node.listed("--directories")] == ["young"]

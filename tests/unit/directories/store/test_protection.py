@@ -31,7 +31,7 @@ def test_a_job_in_a_copy_keeps_the_copies_inside_it(cache, disk):
 
     with job_in(copy):
         assert disk.in_use([OTHER, PART, DATA]) == {PART, DATA}
-        assert disk.in_use([OTHER, PART, DATA], to_evict=False) == {DATA}
+        assert disk.protection.seen_in_use([OTHER, PART, DATA], to_evict=False) == {DATA}
     assert disk.in_use([OTHER, PART, DATA]) == set()
 
 
