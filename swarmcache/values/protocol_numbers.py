@@ -7,7 +7,7 @@ A release raises a number only if it changes that format.
 # makes each user reinstall the clients in their environments.
 LOCAL_PROTOCOL = 3
 # All that crosses the network: control messages, chunks, gossip, and the lines of ``run``'s agents.
-NETWORK_PROTOCOL = 6
+NETWORK_PROTOCOL = 7
 # Stands for the number of a process that states none.
 UNNUMBERED = 0
 
