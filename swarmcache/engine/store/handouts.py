@@ -1,4 +1,4 @@
-"""The requests of jobs that are between the lookup of a copy and its claim.
+"""The requests of jobs that have not yet claimed their copies.
 
 Example: one task of an array starts with ``get /data/x`` just as another ends with ``rm /data/x``.
 Either the ``rm`` sees the request and leaves the copy, or the request waits and finds no copy.
@@ -29,20 +29,25 @@ class Handouts:
         Only a request for a file that is being removed waits. A directory is busy during its
         removal, so no lookup finds it.
         """
-        if job is None:
-            yield
-            return
-
         request = object()
         with self._changed:
-            while any(uid == job.uid and path in sources for uid, path in self._removing):
+            while job and any(uid == job.uid and path in sources for uid, path in self._removing):
                 self._changed.wait()
-            self._requests[request] = job, sources
+            self.begin(request, job, sources)
         try:
             yield
         finally:
+            self.end(request)
+
+    def begin(self, request: object, job: Job | None, sources: Collection[bytes]) -> None:
+        """Record a request that waits for a download, until ``end``. Does not block."""
+        if job is not None:
             with self._changed:
-                del self._requests[request]
+                self._requests[request] = job, sources
+
+    def end(self, request: object) -> None:
+        with self._changed:
+            self._requests.pop(request, None)
 
     @contextmanager
     def removing(self, uid: int, source: bytes) -> Iterator[None]:

@@ -13,6 +13,7 @@ import math
 from collections.abc import Iterable, Set
 from functools import cached_property
 
+from swarmcache.chunks import FileVersion
 from swarmcache.directories.store.catalog import Selected
 from swarmcache.directories.store.stays import Stay, Stays, Waiver
 from swarmcache.disk import Cache
@@ -43,6 +44,11 @@ class OtherJobs:
             disk.release_part(selected.cached, selected.path, [self._caller])
         else:
             disk.claims.release_of(self._caller, selected.record.whole_claim_keys)
+
+    def are_fetching(self, file: FileVersion) -> bool:
+        """Whether one of the jobs waits for a download. Does not block."""
+        jobs = [*self._cache.handouts.jobs_at(file.path), *self._holding(file.version_id)]
+        return self._first(jobs) is not None
 
     def with_file(self, replica: Replica) -> Job | None:
         """One of the jobs that have the user's link to a replica, also as part of a directory."""

@@ -585,7 +585,9 @@ def test_other_users_downloads_are_not_named(local: LocalDaemons, sources: Path)
 
         assert b"being fetched" in node.run("rm", file, uid=ANN).stderr
         assert b"not cached" in node.run("rm", file, uid=BEN).stderr
-        assert b"being fetched" in node.run("rm", file).stderr
+        of_own_user = node.run("rm", file)
+        assert b"being fetched" in of_own_user.stderr
+        assert of_own_user.returncode == 0, "it stays for another job of root"
 
 
 # --- usage and errors -----------------------------------------------------------------------------
