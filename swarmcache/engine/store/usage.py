@@ -98,7 +98,8 @@ class _Tally:
         registry = disk.registry
         registry.claims.review()
         copies = {cached.record.directory_id: cached for cached in registry.all()}
-        in_use = registry.protection.seen_in_use(copies, look=self._sightings.paths)
+        # Without command lines and environments, which would double the cost of the look.
+        in_use = registry.protection.seen_in_use(copies, to_evict=False, look=self._sightings.paths)
         stays = Stays(registry, disk.store.newest_evictable_s()).why(copies, in_use)
 
         for summary in disk.remover.directories.summaries():
