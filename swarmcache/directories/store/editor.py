@@ -336,10 +336,14 @@ class TreeEditor:
         with self._replicas.lock:
             self._rescue(files, path)
             former = files.status(path)
+            if former is None or former.st_nlink == 1:  # no replica, so the index stays as it is
+                files.rename(scratch, path)
+                return
+
             version_id = self.replica_at(path, former)
             with self._removing_extra_links(files, [path]), self._unlinking(files, [path]):
                 files.rename(scratch, path)
-            if version_id and former:
+            if version_id:
                 self._note_replaced(version_id, former, files.status(path))
                 self.on_replica_replaced(files.user, path)
 

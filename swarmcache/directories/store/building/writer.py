@@ -375,14 +375,15 @@ class Writer:
         """Rename a scratch file to the path of an entry."""
         path = self._record.path_of(entry.name)
         with self._disk.replicas.lock:
-            if not current:
-                self._require_newest(path)
             status = self._files.status(path)
+            if not current:
+                self._require_newest_of(path, status)
             if is_directory(status):  # it has appeared since the plan
                 raise outdated(path)
             if status is not None:
                 self.replaced.append(path)
-            self._remove_journals(entry)
+            if is_writable(status):
+                self._remove_journals(entry)
             self._disk.editor.replace(self._files, path, scratch)
 
     def _remove_journals(self, entry: Entry) -> None:
@@ -390,9 +391,6 @@ class Writer:
 
         SQLite would apply them to the database that replaces the job's.
         """
-        if not is_writable(self._files.status(self._record.path_of(entry.name))):
-            return
-
         for suffix in JOURNAL_SUFFIXES:
             name = entry.name + suffix
             path = self._record.path_of(name)
@@ -411,9 +409,9 @@ class Writer:
                     self.replaced.append(path)
 
     def _require_newest(self, path: bytes) -> None:
-        """Raise SourceChanged unless this scan may change the path."""
-        if (
-            winner_at(self._disk, self._precedence, path, self._files.status(path))
-            is not Winner.THIS
-        ):
+        self._require_newest_of(path, self._files.status(path))
+
+    def _require_newest_of(self, path: bytes, status: os.stat_result | None) -> None:
+        """Raise SourceChanged unless this scan may change the entry at a path."""
+        if winner_at(self._disk, self._precedence, path, status) is not Winner.THIS:
             raise outdated(path)
