@@ -15,6 +15,7 @@ from swarmcache.run.logic.protocol import (
     Leaving,
     Problem,
     Report,
+    Serving,
     Unfit,
     Unsaved,
     Unusable,
@@ -43,7 +44,7 @@ class Pulse:
     def __init__(self) -> None:
         self._sent_s = time.monotonic()
 
-    def send(self, report: Alive | Leaving) -> None:
+    def send(self, report: Alive | Leaving | Serving) -> None:
         # A suspended coordinator reads nothing, and a full pipe must not block the clean-up.
         if time.monotonic() >= self._sent_s + ALIVE_S and select.select([], [1], [], 0)[1]:
             self._sent_s = time.monotonic()

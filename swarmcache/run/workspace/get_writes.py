@@ -4,6 +4,7 @@ Those copies are in no view, and have no lock file. So a job leaves a *mark* bes
 the start of its command until it has saved its files:
 
     CACHE/.unsaved-SWARM    an empty file that is as old as the job
+    CACHE/.saved-states     in a cache of ``--share``: the files that other jobs have saved
 
 A mark in a cache that no job uses is therefore that of a killed job. ``killed_files`` removes it.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -30,6 +31,7 @@ from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 from swarmcache.values.locations import VIEW_PREFIX
 
 _MARK_PREFIX = ".unsaved-"
+SAVED_STATES_NAME = ".saved-states"
 
 
 class UnsavedMark:
@@ -44,9 +46,22 @@ class UnsavedMark:
             self._path.touch()
             os.utime(self._path, ns=(self._began_ns, self._began_ns))
 
+    def note_saved(self, paths: Iterable[bytes]) -> None:
+        """Record that these files are saved, so that they do not pass for a killed job's."""
+        with suppress(OSError), open(self._path.with_name(SAVED_STATES_NAME), "ab", 0) as file:
+            file.write(b"".join(_state_of(path) + b"\n" for path in paths))
+
     def clear(self) -> None:
         with suppress(OSError):
             self._path.unlink()
+
+
+def _state_of(path: bytes) -> bytes:
+    """A line that changes with a file's content; empty if the file is gone."""
+    with suppress(OSError):
+        status = os.lstat(path)
+        return b"%d %d %d" % (status.st_ino, status.st_size, status.st_mtime_ns)
+    return b""
 
 
 def marks_in(directory: Path) -> list[Path]:
@@ -64,7 +79,10 @@ def written_since(mark: Path, on_progress: Callable[[], None]) -> list[AddedFile
         return any(is_same_file(file.path, view + file.original) for view in views)
 
     files = Search([], [], bytes(cache), mark.lstat().st_mtime_ns).files(on_progress)
-    return [file for file in files if not is_in_view(file)]
+    saved = set()
+    with suppress(FileNotFoundError):
+        saved.update(mark.with_name(SAVED_STATES_NAME).read_bytes().splitlines())
+    return [file for file in files if not (_state_of(file.path) in saved or is_in_view(file))]
 
 
 def move_into(
@@ -73,6 +91,7 @@ def move_into(
     """Move files to their originals' paths below a killed job's directory. Raises OSError.
 
     If the job's tree has left another file at such a path, they go below ``replaced-copies``.
+    If the ``cache_stays``, they also stay in it, since a rerun may rely on what it finds there.
     """
     for file in files:
         on_progress()
@@ -106,13 +125,25 @@ def _move(path: bytes, top: bytes, below: bytes, cache_stays: bool) -> bool:
         if os.path.lexists(target) and not is_same_file(path, target):
             return False
 
-        parent = os.path.dirname(path)
-        os.chmod(parent, os.lstat(parent).st_mode | stat.S_IRWXU)
         if os.path.lexists(target):  # the job's tree had a hard link to it
-            os.unlink(path)
-        elif cache_stays and os.lstat(path).st_nlink > 1:  # the daemon repairs a replica in place
-            shutil.copy2(path, target, follow_symlinks=False)
-            os.unlink(path)
-        else:
+            return True
+        if not cache_stays:
+            parent = os.path.dirname(path)
+            os.chmod(parent, os.lstat(parent).st_mode | stat.S_IRWXU)
             os.rename(path, target)
+        elif os.lstat(path).st_nlink == 1:
+            os.link(path, target, follow_symlinks=False)
+        else:  # it may be a replica, which the daemon repairs in place
+            _copy_whole(path, target)
     return True
+
+
+def _copy_whole(path: bytes, target: bytes) -> None:
+    """Copy a file, and leave no part of it on a full disk. Raises OSError."""
+    scratch = os.path.dirname(target) + b"/.swarmcache-copy"
+    try:
+        shutil.copy2(path, scratch, follow_symlinks=False)
+        os.rename(scratch, target)
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(scratch)

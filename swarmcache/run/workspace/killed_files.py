@@ -18,12 +18,14 @@ import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from swarmcache.directories.records.killed import free_name, set_aside, was_told_before
 from swarmcache.directories.records.written import Role, opened_directory
 from swarmcache.errors import ConfigError
-from swarmcache.run.reports import clean_up_pulse, first_that_fit, listed, send_problem
+from swarmcache.run.logic.protocol import Serving
+from swarmcache.run.reports import Pulse, first_that_fit, listed, send_problem
 from swarmcache.run.workspace import get_writes
 from swarmcache.run.workspace.kept_cache import FILES_NAME
 from swarmcache.run.workspace.places import socket_places
@@ -80,7 +82,7 @@ def rescue_from_kept_cache(directory: Path) -> None:
     On a full disk the files and their mark stay, for the next job.
     """
     with suppress(OSError):
-        _rescue_get_writes(directory, clean_up_pulse(), cache_stays=True)
+        _rescue_get_writes(directory, partial(Pulse().send, Serving()), cache_stays=True)
 
 
 def _rescue_get_writes(directory: Path, on_progress: OnProgress, *, cache_stays: bool) -> None:
@@ -95,6 +97,7 @@ def _rescue_get_writes(directory: Path, on_progress: OnProgress, *, cache_stays:
         get_writes.move_into(top, files, on_progress, cache_stays=cache_stays)
     for mark in reversed(marks):
         mark.unlink()
+    (directory / get_writes.SAVED_STATES_NAME).unlink(missing_ok=True)
 
 
 def _directory_beside(cache: Path, name: bytes) -> bytes:

@@ -125,9 +125,11 @@ def test_what_a_killed_job_has_written_into_a_copy_from_get_stays(here):
     job.ask(f"C=$({SWARMCACHE} get --strict case); {WRITE}; chmod u+w $C/large; echo 1 >$C/large")
     job.kill()
 
-    (top,) = here.named_in(here.run("--data=C=case", "true").stderr)
+    rerun = here.run("--data=C=case/deep", "sh", "-c", f"cat $({SWARMCACHE} get case)/out/*; :")
 
+    (top,) = here.named_in(rerun.stderr)
     assert here.written_in(top) == WRITTEN | {"large": "1\n"}
+    assert rerun.stdout == ("9\n" if list(here.directory.glob("cache/*-kept")) else "")
 
 
 @with_caches("new", "permanent")

@@ -126,6 +126,15 @@ def test_a_write_into_a_copy_from_get_stays_unless_its_job_has_saved_it(view, tm
     assert sweep(tmp_path) == [f"{KILLED}/d/result"] * (not has_saved)
 
 
+def test_what_another_job_has_saved_is_no_killed_jobs_unless_it_has_changed(view, tmp_path):
+    write(view.parent, {"d/saved": "1", "d/changed": "1"})
+    mark_of(view).set()
+    mark_of(view).note_saved(map(bytes, view.parent.glob("d/*")))
+    write(view.parent, {"d/changed": "22"})
+
+    assert sweep(tmp_path) == [f"{KILLED}/d/changed"]
+
+
 def test_a_write_into_a_copy_replaces_nothing_from_the_tree_and_follows_no_link(view, tmp_path):
     write(tmp_path, {"outside/x": "original"})
     write(view, {"d/result": "tree", "d/both": "1"})
