@@ -10,7 +10,7 @@ from swarmcache.engine.client.names import SELECTION_ADVICE
 from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run.logic.protocol import Options
 from swarmcache.values.globs import Globs, has_wildcard, literal_start
-from swarmcache.values.paths import with_ancestors
+from swarmcache.values.paths import is_below, with_ancestors
 
 
 @dataclass
@@ -36,7 +36,7 @@ class Exclusions:
         self._all = Globs(text for argument in self._arguments for text in argument.spellings.globs)
         self._logs = set(options.logs)
         self._has_url = any(each.is_url for each in options.inputs)
-        self._has_unscanned_work = bool(options.recent_work)
+        self._unscanned = options.recent_work
 
     @property
     def globs(self) -> list[bytes]:
@@ -121,9 +121,19 @@ class Exclusions:
 
     def unmatched(self) -> list[str]:
         """A warning for each argument that is known to match nothing."""
-        if self._has_unscanned_work:  # any of them may match in a project's recent work
-            return []
-        return [self._warning(argument) for argument in self._arguments if not argument.has_matched]
+        unmatched = (argument for argument in self._arguments if not argument.has_matched)
+        return [self._warning(each) for each in unmatched if not self._may_match_unscanned(each)]
+
+    def _may_match_unscanned(self, argument: _Argument) -> bool:
+        """Whether an argument may match in a project's recent work, as any relative one may."""
+        if not os.path.isabs(argument.text):
+            return bool(self._unscanned)
+        starts = [literal_start(spelling) for spelling in argument.spellings.globs]
+        return any(
+            path.startswith(start) or is_below(start, path.rstrip(b"/"))
+            for path in self._unscanned
+            for start in starts
+        )
 
     def _warning(self, argument: _Argument) -> str:
         text = os.fsdecode(argument.text)
