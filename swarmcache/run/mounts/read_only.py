@@ -20,7 +20,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
 from swarmcache.run import system_calls
@@ -52,7 +52,7 @@ def protect_originals(
     """
     try:
         for index, given in inputs.items():
-            place = _place_of(link_directories[0], index)
+            place = links.place_of_original(link_directories[0], index)
             mount = partial(_mount_original, given.path, place, is_job_outside=is_job_outside)
             path = _call_inside(mount, holding, stack)
             for directory in link_directories:
@@ -66,22 +66,22 @@ def mount_directories(
     directories: list[bytes], link_directory: bytes, index: int, holding: bytes, stack: ExitStack
 ) -> None:
     """Mount real ``directories`` below an input's ``entry_of``. Raises OSError."""
-    _call_inside(partial(_mount_all, directories, _place_of(link_directory, index)), holding, stack)
+    _call_inside(
+        partial(_mount_all, directories, links.place_of_original(link_directory, index)),
+        holding,
+        stack,
+    )
 
 
 def entry_of(link_directory: bytes, index: int) -> bytes:
     """The directory that stands for "/" in the read-only paths of an input."""
-    return _place_of(link_directory, index) + b"/entry"
+    return links.place_of_original(link_directory, index) + b"/entry"
 
 
 def locate(original: bytes) -> tuple[bytes, bytes]:
     """The path of an original below ``entry_of``, and the directory to mount for it."""
     path = _without_links(original)
     return path, path if os.path.isdir(path) else os.path.dirname(path)
-
-
-def _place_of(link_directory: bytes, index: int) -> bytes:
-    return os.path.join(link_directory, b"original-%d" % index)
 
 
 def _call_inside(
@@ -123,14 +123,22 @@ def _mount_original(
         unlisted = [each for each in paths if not os.access(os.path.dirname(each), os.R_OK)]
         host_points = [*host_points, *unlisted]
 
-    _mount_all([directory], place, host_points, holder)
+    _mount_all([directory], place, host_points, holder, links_rest=is_job_outside)
     return place + b"/entry" + path
 
 
 def _mount_all(
-    directories: list[bytes], place: bytes, host_points: Collection[bytes], holder: int
+    directories: list[bytes],
+    place: bytes,
+    host_points: Collection[bytes],
+    holder: int,
+    *,
+    links_rest: bool = False,
 ) -> None:
-    """Mount directories below ``place``. Its ``entry`` comes last, so a failure exposes none."""
+    """Mount directories below ``place``. Its ``entry`` comes last, so a failure exposes none.
+
+    ``links_rest``: what lies beside the mounts gets links, so that relative links still lead there.
+    """
     entry, mounted, resolved = (place + name for name in (b"/entry", b"/mounted", b"/resolved"))
     tops = _tops_for(directories, host_points)
     for top in tops:
@@ -148,6 +156,8 @@ def _mount_all(
         system_calls.bind(top, point, recursive=True)
         system_calls.make_private(point)  # or a later mount of the host would arrive writable
         system_calls.make_read_only(point)
+        if links_rest and top != b"/":
+            _link_beside(top, mounted)
     for below in _mount_points():
         if is_below(below, mounted):
             _make_read_only_if_reachable(below)
@@ -155,7 +165,17 @@ def _mount_all(
     for inner_link in (resolved, entry):
         os.symlink(b"mounted", inner_link)
     for outer_name in (b"mounted", b"entry"):
-        os.symlink(b"/proc/%d/root%s" % (holder, resolved), outer_name, dir_fd=outer_fd)
+        os.symlink(b"/proc/%d/root%s" % (holder, resolved), b".new", dir_fd=outer_fd)
+        os.rename(b".new", outer_name, src_dir_fd=outer_fd, dst_dir_fd=outer_fd)
+
+
+def _link_beside(top: bytes, mounted: bytes) -> None:
+    """Fill the directories above a mount with links to the other entries that can be listed."""
+    for path in with_ancestors(top):
+        parent = parent_of(path)
+        with suppress(PermissionError):
+            for name in set(os.listdir(parent or b"/")) - {os.path.basename(path)}:
+                os.symlink(parent + b"/" + name, mounted + parent + b"/" + name)
 
 
 def _without_links(original: bytes) -> bytes:

@@ -16,6 +16,11 @@ swarmcache_restore() {
     fi
 }
 
+# The new job starts in this directory, so it gets the real path, which outlasts this job's links.
+if [[ ${_SWARMCACHE_DATA-} && $PWD == "$_SWARMCACHE_DATA"/* ]]; then
+    cd -P "$PWD" && cd "$PWD" # the first only resolves the name
+fi
+
 for swarmcache_name in "${!_SWARMCACHE_SET_@}"; do
     swarmcache_restore "${swarmcache_name#_SWARMCACHE_SET_}"
 done

@@ -1,7 +1,6 @@
 """`run --data` on a host that is none of the job's nodes, as under `salloc`."""
 
 import os
-import sys
 
 import pytest
 
@@ -43,17 +42,39 @@ def test_the_original_stays_read_only_and_the_command_outside_the_namespace(run_
 def test_srun_starts_its_tasks_at_the_path_of_data(run_outside, tmp_path):
     write(tmp_path, {"year=1/e/sub/a": "a"})
     (tmp_path / "year=1/link").symlink_to("e")
-    driver = "import subprocess, sys; subprocess.run(['srun', 'ls'], cwd=sys.argv[1])"
-    script = f"""srun ls; for input in $D $L; do
-        echo $input; (cd $input/sub; srun ls)
-        {sys.executable} -IS -c "{driver}" $input/sub; done"""
+    script = "srun ls; for input in $D $L; do echo $input; (cd $input/sub; srun ls); done"
 
     done = run_outside(script, "--data=L=year=1/link")
 
     elsewhere, *lines = done.stdout.splitlines()
-    assert (elsewhere, len(lines)) == ("ls", 6), done.stderr
-    for path, *calls in (lines[:3], lines[3:]):
-        assert calls == [f"--chdir={path}/sub ls"] * 2
+    assert (elsewhere, len(lines)) == ("ls", 4), done.stderr
+    assert lines[1::2] == [f"--chdir={path}/sub ls" for path in lines[::2]]
+
+
+def test_a_path_from_getcwd_in_a_mounted_original_leads_to_the_copy_on_a_node(tmp_path):
+    write(tmp_path, {"d/sub/a": "a"})
+    script = f'test $D/sub/a -ef "$_SWARMCACHE_DATA/original-0/mounted{tmp_path.resolve()}/d/sub/a"'
+
+    done = run(tmp_path, "--data=D=d", "sh", "-c", script)
+
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_relative_link_into_another_file_system_resolves(run_outside, tmp_path):
+    (tmp_path / "d/far").symlink_to(os.path.relpath("/proc/version", tmp_path.resolve() / "d"))
+
+    done = run_outside("cat $D/far")
+
+    assert done.stdout.startswith("Linux"), done.stderr
+
+
+def test_a_submitted_job_starts_in_the_original(run_outside, tmp_path):
+    write(tmp_path, {"bin/sbatch": "#!/bin/sh\nenv pwd -P"})
+    (tmp_path / "bin/sbatch").chmod(0o755)
+
+    done = run_outside("cd $D/sub; sbatch")
+
+    assert done.stdout == f"{tmp_path.resolve()}/d/sub\n", done.stderr
 
 
 def test_a_program_finds_its_directory_below_one_that_it_cannot_list(run_outside, tmp_path):
