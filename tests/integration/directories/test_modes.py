@@ -254,7 +254,7 @@ def test_a_second_hard_link_is_one_and_keeps_its_version(cluster, top):
     get(cluster, first)
     assert not (copy / "b").is_symlink() and (copy / "b").read_bytes() == old
 
-    assert cluster.node.run("rm", top).returncode == 0
+    assert cluster.node.run("rm", "--force", top).returncode == 0
     assert not copy.exists()
 
 

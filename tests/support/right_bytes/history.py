@@ -298,7 +298,8 @@ class History:
     def rm(self):
         user = self.rng.choice(self.users)
         name = self.rng.choice(["", os.path.dirname(self.slot), self.slot])
-        done = self.node.daemon.run("rm", self.copies[self.node, user].top / name, uid=user)
+        path = self.copies[self.node, user].top / name
+        done = self.node.daemon.run("rm", "--force", path, uid=user)  # this session has claims
         print(f"  user {user} removes {name or '.'}:", done.returncode, done.stderr)
         if done.returncode == 0:
             self.copies[self.node, user].note_removed(name)
@@ -358,7 +359,7 @@ class History:
         self._require_equal_copies()
 
         for (node, user), copies in self.copies.items():
-            for command in (["verify"], ["rm", copies.top]):
+            for command in (["verify"], ["rm", "--force", copies.top]):
                 done = node.daemon.run(*command, uid=user)
                 assert done.returncode == 0, f"{command} of user {user}: {done}"
             copies.note_removed("")

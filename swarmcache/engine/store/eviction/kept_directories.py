@@ -71,7 +71,7 @@ def _state_of(disk: Registry, question: Question) -> object:
         [it for it in copies if it.busy or it.held_files],
         [it for it in copies if it.record.pinned_by],
         [it for it in copies if it.record.used_s > newest_s],
-        disk.table.by_id.keys() & disk.replicas.hooks.holders.keys(),
+        [it for it in copies if disk.replicas.uses.held(it.directory_id)],
         set(question.in_use),
         disk.claims.revision,
         disk.charges.usage(),

@@ -240,7 +240,7 @@ def test_a_job_of_0_15_0_keeps_its_directory_when_one_of_its_files_is_removed(ow
     with reopening(own.parent) as reopen:
         registry = reopen().disks.all[0].registry
         (cached,) = registry.all()
-        registry.release_part(cached, b"/set/a")
+        registry.release_part(cached, b"/set/a", [JOB])
 
         assert registry.claims.jobs_on([ME.uid], cached.record.claim_key) == {JOB}
 

@@ -277,8 +277,11 @@ async def test_a_version_that_a_directory_has_lost_is_still_its_users_to_list_an
 async def test_one_request_at_a_time_on_a_connection(daemon: Daemon, client: Client) -> None:
     answers = await client.answers(Ls(), Ls())
 
-    assert [type(answer) for answer in answers] == [Failed, End]
-    assert [type(answer) for answer in await client.answers(Ls())] == [End]
+    def kinds(answers):  # a slow disk adds signs of life
+        return [type(answer) for answer in answers if not isinstance(answer, Working)]
+
+    assert kinds(answers) == [Failed, End]
+    assert kinds(await client.answers(Ls())) == [End]
 
 
 async def test_excess_requests_queue_and_verifications_block_only_verifications(
