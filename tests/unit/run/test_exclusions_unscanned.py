@@ -12,7 +12,10 @@ from swarmcache.run.logic.protocol import Options
 )
 def test_only_a_path_outside_the_recent_work_is_known_to_match_nothing(argument, warnings):
     options = Options(
-        exclude=[argument.encode()], working_directory=b"/project", recent_work=[b"/project/out"]
+        inputs=[],
+        exclude=[argument.encode()],
+        working_directory=b"/project",
+        recent_work=[b"/project/out"],
     )
 
     assert len(Exclusions(options).unmatched()) == warnings
