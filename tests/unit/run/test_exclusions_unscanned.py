@@ -11,11 +11,7 @@ from swarmcache.run.logic.protocol import Options
     [("*.tmp", 0), ("/project/out/a", 0), ("/project/o*", 0), ("/data/typo", 1), ("/project/x", 1)],
 )
 def test_only_a_path_outside_the_recent_work_is_known_to_match_nothing(argument, warnings):
-    options = Options(
-        inputs=[],
-        exclude=[argument.encode()],
-        working_directory=b"/project",
-        recent_work=[b"/project/out"],
-    )
+    options = Options([], None, False, None, exclude=[argument.encode()])
+    options.working_directory, options.recent_work = b"/project", [b"/project/out"]
 
     assert len(Exclusions(options).unmatched()) == warnings
