@@ -56,8 +56,8 @@ class OutdatedSiblings:
             if editor.is_of_job(files, path, status) or editor.is_work_file(files, path, status):
                 return False
 
-            if treatment is Treatment.NOTE:
-                disk.unrenewed.note(files, path)
+            if treatment in (Treatment.NOTE, Treatment.NOTE_FOR_ALL):
+                disk.unrenewed.note(files, path, for_all=treatment is Treatment.NOTE_FOR_ALL)
             version_id = editor.replica_at(path, status)
             is_pinned = version_id and user.uid in replicas.index.pinned_by(version_id)
             if not may_go or is_pinned or (version_id and disk.is_held_singly(version_id)):

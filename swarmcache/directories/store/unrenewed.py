@@ -3,6 +3,7 @@
 Example: a job has got ``graph`` and ``weights``, both change, and the new ``weights`` do not fit.
 The old copies stay for that job. Nobody may get a new ``graph`` beside them, so a request for it
 checks its siblings again. ``labels`` has not changed since, so it still fits them, and is a hit.
+Where ctimes do not tell that, as after ``mv model.new model``, a note concerns all files beside it.
 
 Invariant: a note counts only while the noted copy is at its path.
 """
@@ -25,6 +26,13 @@ class _Copy(NamedTuple):
     made_ns: int
 
 
+class _Note(NamedTuple):
+    """It concerns the files whose sources have changed at ``since_ns`` or later."""
+
+    copy: _Copy
+    since_ns: int
+
+
 class Unrenewed:
     """The notes, by the paths of the sources. It is false if there is none.
 
@@ -32,7 +40,7 @@ class Unrenewed:
     """
 
     def __init__(self) -> None:
-        self._by_directory: dict[tuple[User, bytes], dict[bytes, _Copy]] = {}
+        self._by_directory: dict[tuple[User, bytes], dict[bytes, _Note]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._by_directory)
@@ -41,9 +49,13 @@ class Unrenewed:
         """A first test that needs neither the lock nor the disk."""
         return (user, directory) in self._by_directory
 
-    def note(self, files: UserFiles, path: bytes) -> None:
-        if (copy := _copy_at(files, path)) is not None:
-            self._by_directory.setdefault((files.user, parent_of(path)), {})[path] = copy
+    def note(self, files: UserFiles, path: bytes, *, for_all: bool = False) -> None:
+        """Note the copy at a path. A note ``for_all`` files stays one."""
+        if (copy := _copy_at(files, path)) is None:
+            return
+        noted = self._by_directory.setdefault((files.user, parent_of(path)), {})
+        if for_all or path not in noted or noted[path].copy != copy:
+            noted[path] = _Note(copy, 0 if for_all else copy.made_ns)
 
     def is_noted(self, files: UserFiles, path: bytes) -> bool:
         """Whether the copy at a path is noted. Drops the note of one that has gone."""
@@ -51,7 +63,7 @@ class Unrenewed:
         noted = self._by_directory.get(key, {})
         if path not in noted:
             return False
-        if noted[path] == _copy_at(files, path):
+        if noted[path].copy == _copy_at(files, path):
             return True
 
         del noted[path]
@@ -60,9 +72,9 @@ class Unrenewed:
         return False
 
     def any_made_before(self, files: UserFiles, directory: bytes, changed_ns: int) -> bool:
-        """Whether a noted copy in a directory was made before a source changed."""
+        """Whether a noted copy in a directory was, or may have been, made before a change."""
         noted = self._by_directory.get((files.user, directory), {})
-        earlier = [path for path, copy in noted.items() if copy.made_ns <= changed_ns]
+        earlier = [path for path, note in noted.items() if note.since_ns <= changed_ns]
         return any(self.is_noted(files, path) for path in earlier)
 
 

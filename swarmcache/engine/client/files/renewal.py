@@ -4,12 +4,16 @@ A running job has got a model's ``graph``, ``weights`` and ``vocabulary``. All t
 another job requests ``graph``. The new versions are first fetched, and replace the old copies only
 once all have arrived. So if ``weights`` does not fit, the running job keeps three old files.
 
+If the cache lacks the room for both versions, new ones take the room of their old copies. The job
+cannot keep all old files then, so the renewal goes on as far as it can.
+
 Only the sidecar files of a copy that is in place already do not wait for the others. Such a file is
 removed if its renewal fails, or a job would read a file with the index of another version.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Container, Iterable, Set
 from contextlib import suppress
@@ -22,6 +26,7 @@ from swarmcache.engine.client.files.exchanges import Exchanges
 from swarmcache.engine.client.files.reports import Differing, Reports
 from swarmcache.engine.client.threads import side_by_side, time_left_s
 from swarmcache.system.files.copy_times import made_ns
+from swarmcache.values.paths import parent_of, with_ancestors
 
 # So many small files are requested as one selection, which costs about as much as a dozen of them.
 SELECTED_MIN = 32
@@ -31,7 +36,10 @@ Select = Callable[[list[bytes]], Iterable[Answer]]
 
 
 class Failure(NamedTuple):
-    """Why outdated copies stay: the ``answer`` for one. The oldest was made at ``since_ns``."""
+    """Why outdated copies stay: the ``answer`` for one.
+
+    ``since_ns``: when the oldest was made, or 0 if ctimes do not tell what has changed since.
+    """
 
     answer: Answer
     since_ns: int
@@ -91,7 +99,7 @@ class Renewal:
             single += left_out
 
         if failure is None:
-            self._replace(single)
+            self._replace([path for path in single if path not in self.renewed])
         else:
             self._leave([path for path in paths if path not in self.renewed], failure)
 
@@ -99,10 +107,11 @@ class Renewal:
         """Cache the new versions, but leave the old copies in place.
 
         Returns the failure for one that a job may read. An original that is gone is no failure.
+        Nor is anything once an old copy is lost: what has arrived is then linked, which frees room.
         """
         if not paths:
             return None
-        self._reports.send(self._among(paths), "note")  # the daemon defers only for noted copies
+        self._note(paths)  # the daemon defers only for noted copies
 
         sources = self._sources(paths)
         links = _links_among(sources)
@@ -111,8 +120,12 @@ class Renewal:
         held = [self._new.real_path] if self._new.deferred else []
         answers = self._get([*held, *real_paths], defers=True)[len(held) :]
 
-        outcomes = zip(paths, answers, strict=True)
-        failed = {path: answer for path, answer in outcomes if answer.usable and not answer.cached}
+        outcomes = dict(zip(paths, answers, strict=True))
+        failed = {path: it for path, it in outcomes.items() if it.usable and not it.cached}
+        if failed and any(map(_has_lost_old_copy, paths, answers)):
+            self._link([path for path, answer in outcomes.items() if answer.cached])
+            return None
+
         sidecars = self._among(failed.keys() & self._sidecars)
         removed = sidecars.keys() - self._reports.send(sidecars, "remove_unwanted").keys()
         return next((answer for path, answer in failed.items() if path not in removed), None)
@@ -151,11 +164,34 @@ class Renewal:
 
     def _leave(self, paths: list[bytes], answer: Answer) -> None:
         """Note the copies that stay outdated, and the ``answer`` that says why."""
-        times_ns = [_made_ns(path) for path in self._reports.send(self._among(paths), "note")]
+        times_ns = self._note(paths)
         if self.failure is not None:
             times_ns.append(self.failure.since_ns)
         if times_ns:
             self.failure = Failure(answer, min(times_ns))
+
+    def _note(self, paths: list[bytes]) -> list[int]:
+        """Note outdated copies. Returns a ``Failure.since_ns`` for each that is still there."""
+        made = {path: _made_ns(path) for path in paths}
+        dated = self._dated_among(made)
+        noted_dated = self._reports.send(self._among(dated), "note")
+        noted_undated = self._reports.send(self._among(made.keys() - dated), "note_for_all")
+        return [made[path] for path in noted_dated] + [0] * len(noted_undated)
+
+    def _dated_among(self, made: dict[bytes, int]) -> set[bytes]:
+        """The copies beside which a file's ctime tells whether it has changed since they were made.
+
+        That fails after ``mv model.new model``, which changes no file's ctime, and with a file
+        server whose clock is behind. An outdated copy then seems later than its new original.
+        """
+        sources = self._sources(list(made))
+        changes_ns = side_by_side(_changed_ns, sources)
+        moves_ns = {parent: _moved_ns(parent) for parent in set(map(parent_of, sources))}
+        return {
+            path
+            for path, source, changed_ns in zip(made, sources, changes_ns, strict=True)
+            if moves_ns[parent_of(source)] < made[path] <= changed_ns
+        }
 
     def _get(
         self, sources: list[bytes], links: Container[bytes] = (), *, defers: bool = False
@@ -175,6 +211,33 @@ class Renewal:
 
 def _links_among(sources: list[bytes]) -> list[bytes]:
     return list(compress(sources, side_by_side(os.path.islink, sources)))
+
+
+def _has_lost_old_copy(path: bytes, answer: Answer) -> bool:
+    """Whether a request that was to leave the copy at a path has replaced or evicted it."""
+    is_replaced = answer.copy_path == path and not answer.deferred
+    return is_replaced or not os.path.lexists(path)
+
+
+def _changed_ns(source: bytes) -> float:
+    """The ctime of an original. One that is gone has changed later than any copy was made."""
+    with suppress(OSError):
+        return os.stat(source).st_ctime_ns
+    return math.inf
+
+
+def _moved_ns(directory: bytes) -> int:
+    """When a directory, or one above it, may last have been renamed; 0 if none shows that.
+
+    A rename sets only its ctime, whereas a change of its entries sets the mtime too.
+    """
+    moved_ns = 0
+    for path in with_ancestors(directory):
+        with suppress(OSError):
+            status = os.stat(path)
+            if status.st_ctime_ns != status.st_mtime_ns:
+                moved_ns = max(moved_ns, status.st_ctime_ns)
+    return moved_ns
 
 
 def _is_packed(copy: bytes) -> bool:

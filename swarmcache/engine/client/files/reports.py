@@ -29,8 +29,9 @@ class Reports:
         """Have the daemon apply a ``Treatment``, and return the entries that its replies name.
 
         "keep" only tells copies from a job's own files. "remove_unwanted" spares those that a job
-        may read, and "remove" does not. "note" makes other requests wait for their renewal. These
-        return the copies that stay, and "remove_indexes" the job's files that went.
+        may read, and "remove" does not. "note" and "note_for_all" make other requests wait for
+        their renewal. These return the copies that stay, and "remove_indexes" the job's files that
+        went.
         """
         named: Differing = {}
         paths = iter(differing)

@@ -12,10 +12,11 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
+from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.files import link_names, siblings
 from swarmcache.engine.client.files.messages import InFlight
-from swarmcache.engine.client.files.renewal import SELECTED_MIN
+from swarmcache.engine.client.files.renewal import SELECTED_MIN, Renewal
 from swarmcache.engine.client.files.siblings import SAMPLE_MAX
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
@@ -622,6 +623,50 @@ def test_a_failed_renewal_leaves_a_job_all_its_old_files(tight, tmp_path, cached
     rewrite(weights)
     get_list(tight, paths)
     assert [texts(copy).get(name) for name in names] == [*["newer"] * 4, None]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seen_in", ["the weights", "the directory"])
+def test_a_failed_renewal_affects_all_files_of_a_swapped_directory(tight, tmp_path, seen_in):
+    now, prepared = tmp_path / "model/set", tmp_path / "model.new/set"
+    for directory in (now, prepared):
+        write(directory / "config", directory.parent.name)
+        write(directory / "weights", "old")
+    rewrite(too_large=prepared / "weights")
+    touch(tmp_path)  # the copy is made in a later tick of the kernel's clock
+    copy = get(tight, now / "weights")
+    if seen_in == "the directory":
+        touch(prepared / "weights")
+    now.parent.rename(tmp_path / "model.old")
+    prepared.parent.rename(now.parent)
+    if seen_in == "the weights":
+        write(now.parent / "log", "hides the rename")
+    write(now / "added", "new")
+
+    for name in ("added", "config", "config"):
+        assert tight.get(now / name) == str(now / name)
+    assert copy.read_text() == "old"
+
+
+@pytest.mark.slow
+def test_a_renewal_goes_on_once_an_old_copy_has_made_room(client, tmp_path):
+    asked, lost, refused, _ = files = [write(tmp_path / name, "old") for name in "abcd"]
+    copy = get_list(client, files).parent
+    rewrite(*files)
+    real_get = Renewal._get
+
+    def get_without_room(renewal, sources, links=(), *, defers=False):
+        if not defers:
+            return real_get(renewal, sources, links)
+        real_get(renewal, [bytes(lost)])
+        no_room = Answer(bytes(refused), bytes(refused), reason="no room")
+        answers = real_get(renewal, sources, defers=True)
+        return [no_room if answer.asked == str(refused) else answer for answer in answers]
+
+    with mock.patch.object(Renewal, "_get", get_without_room):
+        get(client, asked)
+
+    assert texts(copy) == dict.fromkeys("abcd", "newer")
 
 
 def test_a_file_that_waits_for_its_siblings_reports_its_own_transfer(client, tmp_path):

@@ -23,7 +23,8 @@ from tests.support.disk_helpers import ME
 
 __all__ = ["open_cache"]  # fixture
 VERSION_ID = version_of(b"/d/file", b"old").version_id
-KEPT = {Treatment.KEEP, Treatment.NOTE}
+NOTED = {Treatment.NOTE, Treatment.NOTE_FOR_ALL}
+KEPT = {Treatment.KEEP, *NOTED}
 WANTED = {*KEPT, Treatment.REMOVE_UNWANTED}
 OF_COPIES = {*WANTED, Treatment.REMOVE}
 NEWER = replace(version_of(b"/d/other", b""), origin=f" 0 id {1 << 62}")
@@ -72,7 +73,7 @@ def test_an_outdated_copy_stays_only_for_a_keeper(open_cache, keeper, treatment)
         stays = remove_outdated(cache, path, treatment=treatment)
 
     assert stays == os.path.lexists(path) == (treatment in KEEPERS[keeper])
-    assert cache.trees.has_unrenewed_beside(ME, NEWER) == (treatment is Treatment.NOTE)
+    assert cache.trees.has_unrenewed_beside(ME, NEWER) == (treatment in NOTED)
 
 
 @pytest.mark.parametrize("entry", ["added", "writable", "directory", "other inode", "missing"])
@@ -133,6 +134,16 @@ def test_a_note_concerns_only_later_changes_and_ends_with_its_copy(open_cache):
     store(cache, b"/d/file", b"new")
     assert not cache.trees.has_unrenewed_beside(ME, NEWER)
     assert not cache.trees.disks()[0].unrenewed
+
+
+def test_a_note_for_all_concerns_earlier_changes_too_and_stays_one(open_cache):
+    cache = open_cache()
+    path = store(cache, b"/d/file", b"old")
+
+    for treatment in (Treatment.NOTE, Treatment.NOTE_FOR_ALL, Treatment.NOTE):
+        remove_outdated(cache, path, treatment=treatment)
+
+    assert cache.trees.has_unrenewed_beside(ME, replace(NEWER, origin=" 0 id 1"))
 
 
 @pytest.mark.parametrize("runs", [False, True])
