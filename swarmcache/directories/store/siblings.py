@@ -16,7 +16,7 @@ from collections.abc import Container
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.directories.store.dependents import redirect_links
-from swarmcache.directories.store.job_indexes import is_outdated_index
+from swarmcache.directories.store.job_indexes import JobIndexes
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.single_files import has_other_version
 from swarmcache.directories.store.stays import Stays
@@ -123,13 +123,15 @@ class Readers:
         return self._wanted[cached]
 
 
-def remove_outdated_index(disk: Registry, user: User, path: bytes, inodes: Container[int]) -> bool:
+def remove_outdated_index(
+    job_indexes: JobIndexes, disk: Registry, user: User, path: bytes, inodes: Container[int]
+) -> bool:
     """Remove a file if it is a job's index of a former version, and return whether it was."""
     with disk.visiting(user, f"remove {os.fsdecode(path)!r}") as files:
         status = files.status(path)
         if status is None or status.st_ino not in inodes:
             return False
-        if not is_outdated_index(disk, files, path, status):
+        if not job_indexes.is_outdated(disk, files, path, status):
             return False
         disk.editor.remove(files, path)
     return True

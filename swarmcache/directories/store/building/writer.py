@@ -16,6 +16,7 @@ files take as well.
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import ExitStack
 from functools import partial
@@ -29,6 +30,7 @@ from swarmcache.directories.records.record import Listing, Record, Scope
 from swarmcache.directories.store.building.planning import is_replica_for
 from swarmcache.directories.store.building.site_files import SiteFile
 from swarmcache.directories.store.checks import CopyCheck
+from swarmcache.directories.store.job_indexes import JobIndexes
 from swarmcache.directories.store.open_paths import paths_in_use
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.single_files import make_parents
@@ -54,7 +56,9 @@ class Writer:
         listing: Listing,
         precedence: ScanPrecedence,
         files: UserFiles,
+        job_indexes: JobIndexes,
     ) -> None:
+        self._job_indexes = job_indexes
         self._disk = disk
         self._record = record
         self._listing = listing
@@ -247,6 +251,7 @@ class Writer:
                 return True
             if self._disk.editor.replica_at(path, present):
                 return False
+            self._remember(path, present)
             with files.new_link_to(fd) as scratch:
                 self._put(file.ours, scratch)
         return True
@@ -303,7 +308,8 @@ class Writer:
             return False
 
         is_alike = not writable and files.is_copy(status, entry)
-        if status is not None and is_alike and files.read(path, len(data)) == bytes(data):
+        is_same = is_alike and files.read(path, len(data)) == bytes(data)
+        if status is not None and is_same:
             index = self._listing.index_of(entry.name)
             version_id = self._disk.editor.replica_at(path, status)
             if version_id is None and self._attributes.correct_file(index, entry, status):
@@ -311,6 +317,8 @@ class Writer:
             if version_id is not None and is_replica_for(self._disk, version_id, entry):
                 return True
 
+        if is_same or (status is not None and stat.S_ISLNK(status.st_mode)):
+            self._remember(path, status)
         if status is not None and not writable:
             self._disk.editor.rescue_hidden_edit(files, path, entry, data.tobytes)
         self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
@@ -344,11 +352,17 @@ class Writer:
             self._files.directory(path, make=True)
             return
 
+        self._remember(path, status)
         text = self._check.link_text(entry)
         if text is not None:
             self._put_symlink(entry, text, status)
         elif entry.kind is Kind.HARD_LINK:
             self._put_hard_link(entry)
+
+    def _remember(self, path: bytes, status: os.stat_result | None) -> None:
+        """Let a job's index outlive the entry at a path, if its successor shows the same bytes."""
+        if status is not None:
+            self._job_indexes.remember(self._disk, self._record.user, path)
 
     def _put_symlink(self, entry: Entry, text: bytes, status: os.stat_result | None) -> None:
         if self._may_stay_a_directory(entry) and is_directory(status):

@@ -752,6 +752,31 @@ def test_a_jobs_index_goes_with_its_files_former_version(client, tmp_path, way):
     assert set(texts(copy)) == {"notes", "ref.fa", "ref.fa.scores", "ref.fai", "other.fa.fai"}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("size_bytes", [3, LARGE_BYTES])
+@pytest.mark.parametrize("first", ["file", "directory"])
+def test_a_jobs_index_stays_while_its_file_has_the_same_bytes(client, tmp_path, first, size_bytes):
+    reference = write(tmp_path / "set/ref.fa", "a" * size_bytes)
+    notes, link = write(tmp_path / "set/notes", "old"), tmp_path / "set/link.fa"
+    link.symlink_to("ref.fa")
+    copy = get_list(client, [link, notes]).parent if first == "file" else get(client, link.parent)
+    add_files(copy, "ref.fa.bwt", "link.fa.bwt")
+
+    def indexes_after(asked):
+        client.get(asked, strict=True)
+        return len(list(copy.glob("*.bwt")))
+
+    for asked in (link.parent, reference, notes, link, link.parent):
+        touch(reference)
+        touch(notes)
+        assert indexes_after(asked) == 2
+
+    former = reference.stat()
+    write(reference, "b" * size_bytes)
+    os.utime(reference, ns=(former.st_atime_ns, former.st_mtime_ns))
+    assert indexes_after(reference if first == "file" else link.parent) == 0
+
+
 def test_a_jobs_index_is_found_without_a_listing(client, tmp_path, monkeypatch):
     monkeypatch.setattr(siblings, "BYTES_PER_LS", 0)
     monkeypatch.setattr(siblings.Siblings, "check", lambda _: None)

@@ -184,6 +184,21 @@ def test_an_update_removes_the_indexes_of_changed_files_and_of_links_to_them(ope
     assert [name for name in (*going, *staying) if (copy / name).exists()] == staying
 
 
+@pytest.mark.parametrize("built_for", [b"old", b"new"])
+def test_after_a_rollback_only_the_remembered_content_keeps_its_index(open_cache, built_for):
+    cache = open_cache()
+    path = Path(store(cache, b"/d/ref", b"old")).with_suffix(".fai")
+    add(path)
+    cache.trees.keep_indexes_if_same(ME, version_of(b"/d/ref", b"old"))
+    touch(path.parent)
+    store(cache, b"/d/ref", b"new")
+    if built_for == b"new":
+        add(path)
+    Tree("/d", {"ref": b"old"}).get(cache)
+
+    assert path.exists() == (built_for == b"old")
+
+
 @pytest.mark.parametrize("index", ["older", "newer", "other inode", "copy", "edited copy"])
 def test_only_an_older_index_that_a_job_has_added_is_removed(open_cache, index):
     cache = open_cache()
