@@ -125,8 +125,8 @@ class Exclusions:
         return [self._warning(each) for each in unmatched if not self._may_match_unscanned(each)]
 
     def _may_match_unscanned(self, argument: _Argument) -> bool:
-        """Whether an argument may match in a project's recent work, as any relative one may."""
-        if not os.path.isabs(argument.text):
+        """Whether an argument may match in a project's recent work, as any mere name may."""
+        if not argument.text.startswith((b"/", b"./")):
             return bool(self._unscanned)
         starts = [literal_start(spelling) for spelling in argument.spellings.globs]
         return any(

@@ -22,6 +22,7 @@ import os
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import islice
 
 from swarmcache.run import system_calls
 from swarmcache.run.logic.protocol import Input
@@ -34,6 +35,7 @@ from swarmcache.values.paths import is_below, is_within, parent_of, with_ancesto
 # A mount that is hidden by another, or closed to the user. The job cannot reach it either.
 _UNREACHABLE = (errno.EACCES, errno.ENOENT, errno.EINVAL)
 _MOUNT_MAX_S = 20.0
+_LINKS_BESIDE_MAX = 10_000  # in one directory; they take about a second
 
 
 def protect_originals(
@@ -123,7 +125,7 @@ def _mount_original(
         unlisted = [each for each in paths if not os.access(os.path.dirname(each), os.R_OK)]
         host_points = [*host_points, *unlisted]
 
-    _mount_all([directory], place, host_points, holder, links_rest=is_job_outside)
+    _mount_all([directory], place, host_points, holder, is_job_outside=is_job_outside)
     return place + b"/entry" + path
 
 
@@ -133,11 +135,12 @@ def _mount_all(
     host_points: Collection[bytes],
     holder: int,
     *,
-    links_rest: bool = False,
+    is_job_outside: bool = False,
 ) -> None:
     """Mount directories below ``place``. Its ``entry`` comes last, so a failure exposes none.
 
-    ``links_rest``: what lies beside the mounts gets links, so that relative links still lead there.
+    If the job is outside the namespace, what lies beside the mounts gets links, so that relative
+    links still lead there. No agent saves what it would write among those, so it cannot.
     """
     entry, mounted, resolved = (place + name for name in (b"/entry", b"/mounted", b"/resolved"))
     tops = _tops_for(directories, host_points)
@@ -156,7 +159,7 @@ def _mount_all(
         system_calls.bind(top, point, recursive=True)
         system_calls.make_private(point)  # or a later mount of the host would arrive writable
         system_calls.make_read_only(point)
-        if links_rest and top != b"/":
+        if is_job_outside and top != b"/":
             _link_beside(top, mounted)
     for below in _mount_points():
         if is_below(below, mounted):
@@ -164,6 +167,8 @@ def _mount_all(
 
     for inner_link in (resolved, entry):
         os.symlink(b"mounted", inner_link)
+    if is_job_outside:
+        system_calls.make_read_only(place)
     for outer_name in (b"mounted", b"entry"):
         os.symlink(b"/proc/%d/root%s" % (holder, resolved), b".new", dir_fd=outer_fd)
         os.rename(b".new", outer_name, src_dir_fd=outer_fd, dst_dir_fd=outer_fd)
@@ -173,8 +178,9 @@ def _link_beside(top: bytes, mounted: bytes) -> None:
     """Fill the directories above a mount with links to the other entries that can be listed."""
     for path in with_ancestors(top):
         parent = parent_of(path)
-        with suppress(PermissionError):
-            for name in set(os.listdir(parent or b"/")) - {os.path.basename(path)}:
+        with suppress(PermissionError), os.scandir(parent or b"/") as entries:
+            names = {entry.name for entry in islice(entries, _LINKS_BESIDE_MAX)}
+            for name in names - {os.path.basename(path)}:
                 os.symlink(parent + b"/" + name, mounted + parent + b"/" + name)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from swarmcache.values.locations import DATA_VARIABLE
+from swarmcache.values.paths import overlap
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -23,6 +24,16 @@ def directory_for_tasks(environ: Mapping[str, str]) -> str | None:
 
     typed = environ.get("PWD", "")
     try:  # a program may have changed its directory without ``PWD``
-        return typed if typed.startswith(f"{links}/") and os.path.samefile(typed, ".") else None
+        if not (typed.startswith(f"{links}/") and os.path.samefile(typed, ".")):
+            return None
     except OSError:
         return None
+
+    # The link of ``--data NAME=PATH`` is called NAME-SUM, and leads to the parent of the input.
+    name = typed.removeprefix(f"{links}/").partition("/")[0].rpartition("-")[0]
+    given = environ.get(name, "")
+    if given.startswith(f"{links}/") and not overlap(
+        os.fsencode(typed), os.fsencode(given.rstrip("/"))
+    ):
+        return os.path.realpath(typed)  # no node has a copy of what lies beside the input
+    return typed

@@ -4,7 +4,7 @@ Those copies are in no view, and have no lock file. So a job leaves a *mark* bes
 the start of its command until it has saved its files:
 
     CACHE/.unsaved-SWARM    an empty file that is as old as the job
-    CACHE/.saved-states     in a cache of ``--share``: the files that other jobs have saved
+    CACHE/.saved-states     in a shared or kept cache: the files that need no saving any more
 
 A mark in a cache that no job uses is therefore that of a killed job. ``killed_files`` removes it.
 """
@@ -46,14 +46,15 @@ class UnsavedMark:
             self._path.touch()
             os.utime(self._path, ns=(self._began_ns, self._began_ns))
 
-    def note_saved(self, paths: Iterable[bytes]) -> None:
-        """Record that these files are saved, so that they do not pass for a killed job's."""
-        with suppress(OSError), open(self._path.with_name(SAVED_STATES_NAME), "ab", 0) as file:
-            file.write(b"".join(_state_of(path) + b"\n" for path in paths))
-
     def clear(self) -> None:
         with suppress(OSError):
             self._path.unlink()
+
+
+def note_saved(directory: Path, paths: Iterable[bytes]) -> None:
+    """Record that these files of a cache are saved, so that they pass for no later killed job's."""
+    with suppress(OSError), open(directory / SAVED_STATES_NAME, "ab", 0) as file:
+        file.write(b"".join(_state_of(path) + b"\n" for path in paths))
 
 
 def _state_of(path: bytes) -> bytes:

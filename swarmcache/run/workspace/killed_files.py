@@ -97,7 +97,10 @@ def _rescue_get_writes(directory: Path, on_progress: OnProgress, *, cache_stays:
         get_writes.move_into(top, files, on_progress, cache_stays=cache_stays)
     for mark in reversed(marks):
         mark.unlink()
-    (directory / get_writes.SAVED_STATES_NAME).unlink(missing_ok=True)
+    if marks and cache_stays:
+        get_writes.note_saved(directory, (file.path for file in files))
+    else:
+        (directory / get_writes.SAVED_STATES_NAME).unlink(missing_ok=True)
 
 
 def _directory_beside(cache: Path, name: bytes) -> bytes:

@@ -63,18 +63,20 @@ def test_a_path_from_getcwd_in_a_mounted_original_leads_to_the_copy_on_a_node(tm
 def test_a_relative_link_into_another_file_system_resolves(run_outside, tmp_path):
     (tmp_path / "d/far").symlink_to(os.path.relpath("/proc/version", tmp_path.resolve() / "d"))
 
-    done = run_outside("cat $D/far")
+    done = run_outside("cat $D/far; echo lost >$_SWARMCACHE_DATA/original-0/entry/result")
 
     assert done.stdout.startswith("Linux"), done.stderr
+    assert "Read-only file system" in done.stderr
 
 
-def test_a_submitted_job_starts_in_the_original(run_outside, tmp_path):
+def test_a_submitted_job_and_a_task_beside_the_input_start_in_the_original(run_outside, tmp_path):
     write(tmp_path, {"bin/sbatch": "#!/bin/sh\nenv pwd -P"})
     (tmp_path / "bin/sbatch").chmod(0o755)
 
-    done = run_outside("cd $D/sub; sbatch")
+    done = run_outside("cd $D/sub; sbatch; cd ../../bin; srun ls")
 
-    assert done.stdout == f"{tmp_path.resolve()}/d/sub\n", done.stderr
+    top = tmp_path.resolve()
+    assert done.stdout == f"{top}/d/sub\n--chdir={top}/bin ls\n", done.stderr
 
 
 def test_a_program_finds_its_directory_below_one_that_it_cannot_list(run_outside, tmp_path):

@@ -11,7 +11,7 @@ import pytest
 from swarmcache.directories.records.given import GIVEN_PREFIX, encode_given
 from swarmcache.errors import DaemonRefused
 from swarmcache.run.workspace import killed_files, leftovers
-from swarmcache.run.workspace.get_writes import UnsavedMark
+from swarmcache.run.workspace.get_writes import UnsavedMark, note_saved
 from swarmcache.run.workspace.places import Place
 from swarmcache.run.workspace.view_locks import reset_if_killed, take_view
 from swarmcache.values.locations import EXTRACTIONS_ROOT
@@ -129,7 +129,7 @@ def test_a_write_into_a_copy_from_get_stays_unless_its_job_has_saved_it(view, tm
 def test_what_another_job_has_saved_is_no_killed_jobs_unless_it_has_changed(view, tmp_path):
     write(view.parent, {"d/saved": "1", "d/changed": "1"})
     mark_of(view).set()
-    mark_of(view).note_saved(map(bytes, view.parent.glob("d/*")))
+    note_saved(view.parents[2], map(bytes, view.parent.glob("d/*")))
     write(view.parent, {"d/changed": "22"})
 
     assert sweep(tmp_path) == [f"{KILLED}/d/changed"]
