@@ -777,6 +777,20 @@ def test_a_jobs_index_stays_while_its_file_has_the_same_bytes(client, tmp_path, 
     assert indexes_after(reference if first == "file" else link.parent) == 0
 
 
+def test_an_iterator_removes_a_jobs_index_of_a_former_version(client, tmp_path):
+    changed, same, target = (write(tmp_path / name, "old") for name in ("a", "b", "c"))
+    (link := tmp_path / "link").symlink_to("c")
+    files = [changed, same, link]
+    copy = get_list(client, files).parent
+    add_files(copy, "a.fai", "a.scores", "b.fai", "c.fai", "link.fai")
+    rewrite(changed, target)
+
+    has_index = [os.path.exists(path + ".fai") for path in client.iter_files(files)]
+
+    assert has_index == [False, True, False]
+    assert {path.name for path in copy.glob("*.*")} == {"a.scores", "b.fai"}
+
+
 def test_a_jobs_index_is_found_without_a_listing(client, tmp_path, monkeypatch):
     monkeypatch.setattr(siblings, "BYTES_PER_LS", 0)
     monkeypatch.setattr(siblings.Siblings, "check", lambda _: None)
