@@ -83,12 +83,17 @@ def scan_processes(
 
     ``identify``: fill in ``opened``. ``naming``: collect the ``words`` that contain this.
     """
-    began_s = time.thread_time()
-    processes = [f"/proc/{pid}" for pid in procfs.process_ids() if pid != but]
+    began_s = procfs.thread_cpu_s()
+    pids = [pid for pid in procfs.process_ids() if pid != but]
+    processes = [f"/proc/{pid}" for pid in pids]
     scan = _scan_roots(processes, file_systems)
     mount_ids = {mount.mount_id for mount in scan.mounts}
-    for process in reversed(processes):  # a parent's id then mostly replaces its children's
-        found = _scan_process(process, mount_ids if identify else None, naming)
+
+    def examine(pid: int) -> Scan:
+        return _scan_process(f"/proc/{pid}", mount_ids if identify else None, naming)
+
+    pids.reverse()  # a parent's id then mostly replaces its children's
+    for pid, found in zip(pids, procfs.examine_each(examine, pids), strict=True):
         scan.opened |= found.opened
         scan.mapped |= found.mapped
         scan.paths |= found.paths
@@ -96,10 +101,10 @@ def scan_processes(
 
         inodes = (inode for _, inode in found.opened | found.mapped)
         used = inodes if identify else found.paths | found.words
-        scan.pids.update(dict.fromkeys(used, int(os.path.basename(process))))
+        scan.pids.update(dict.fromkeys(used, pid))
     for process in _at_rest.copy().keys() - set(processes):
         _at_rest.pop(process, None)
-    scan.cpu_s = time.thread_time() - began_s
+    scan.cpu_s = procfs.thread_cpu_s() - began_s
     return scan
 
 

@@ -92,22 +92,26 @@ def find(jobs: Mapping[Job, Set[Anchor]]) -> Found:
             by_session.setdefault(job.session, []).append(job)
     uids = {uid for uid, _ in by_mark}
 
-    found = Found({}, set())
-
-    def note(process: procfs.Process, mark: Anchor, its_jobs: Iterable[Job]) -> None:
-        for job in its_jobs:
-            found.present.add(job)
-            if _counts(process, mark):
-                found.running.setdefault(job, process.pid)
-
-    with disk_errors("list the processes"):
-        pids = procfs.process_ids() if jobs else []
-    for pid in pids:
+    def jobs_of_process(pid: int) -> list[tuple[Job, bool]]:
+        """The jobs that a process belongs to, each with whether it makes that job run."""
+        ties: list[tuple[Anchor, Iterable[Job]]] = []
         with suppress(OSError):  # it has ended
             of_session = by_session.get(os.getsid(pid), ())
             uid = procfs.owner_of(pid) if uids else None
             if (of_session or uid in uids) and (process := procfs.read_process(pid)):
-                note(process, process.session, of_session)
-                for mark in _marks_of(process) if uid in uids else ():
-                    note(process, mark, by_mark.get((uid, mark), ()))
+                marks = _marks_of(process) if uid in uids else ()
+                ties.append((process.session, of_session))
+                ties += [(mark, by_mark.get((uid, mark), ())) for mark in marks]
+                return [(job, _counts(process, mark)) for mark, tied in ties for job in tied]
+        return []
+
+    with disk_errors("list the processes"):
+        pids = procfs.process_ids() if jobs else []
+
+    found = Found({}, set())
+    for pid, its_jobs in zip(pids, procfs.examine_each(jobs_of_process, pids), strict=True):
+        for job, counts in its_jobs:
+            found.present.add(job)
+            if counts:
+                found.running.setdefault(job, pid)
     return found

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Hashable
 
 from swarmcache.engine.daemon.context import Context
@@ -20,6 +19,7 @@ from swarmcache.engine.store.disk_set import DiskSet
 from swarmcache.engine.store.loose_files import count_loose_files, loose_state_of
 from swarmcache.engine.store.usage import Sightings, measure_usage, state_of
 from swarmcache.errors import LocalError
+from swarmcache.system import procfs
 from swarmcache.system.clock import now_s
 from swarmcache.values.usage import UsageByUser
 
@@ -88,9 +88,9 @@ class UsageMeter:
         is_shared = sightings is self._sightings
 
         def measure() -> tuple[UsageByUser, float]:
-            began_s = time.thread_time() - sightings.cpu_s
+            began_s = procfs.thread_cpu_s() - sightings.cpu_s
             usage = measure_usage(disks, sightings)
-            return usage, time.thread_time() - sightings.cpu_s - began_s
+            return usage, procfs.thread_cpu_s() - sightings.cpu_s - began_s
 
         self.latest, cpu_s = await context.on_all_disks(measure, pool=context.threads.query)
         self._has_old_sightings = is_shared

@@ -53,7 +53,7 @@ def node(monkeypatch, tmp_path):
         monkeypatch.setattr(ProcessReader, "_limit_s", short_only_if_stuck)
         monkeypatch.setattr(procfs, "read_file", read)
         monkeypatch.setattr(procfs, "process_ids", lambda: node.pids)
-        stack.enter_context(procfs.reading_memory_with(node.reader.read))
+        stack.enter_context(procfs.reading_memory_with(node.reader))
         stack.callback(node.released.set)
         yield node
 
@@ -77,7 +77,8 @@ def test_a_stuck_process_is_read_and_logged_once_and_counts_again_when_it_goes_o
 
     (stuck,) = node.reader.stuck()
     assert stuck[:4] == (pid, os.geteuid(), OWN_NAME, "cat")
-    assert wait_until(lambda: node.waiting, 60, "the read") == [pid]
+    wait_until(lambda: len(node.waiting) > 1, 60, "the reads of the pass and of its caller")
+    assert node.waiting == [pid] * 2
     assert caplog.text.count(f"process {pid} ('cat') of {OWN_NAME} is stuck") == 1
 
     node.stuck.clear()
@@ -99,8 +100,22 @@ def test_the_stuck_processes_of_one_user_keep_a_bounded_number_of_threads(node, 
     assert not procfs.read_process(os.getpid()).is_stuck
 
 
+def test_a_pass_over_processes_that_answer_changes_threads_once(node, monkeypatch):
+    monkeypatch.setattr(process_reader, "STALL_S", 60)
+    calls, submit = [], node.reader._threads.submit
+    monkeypatch.setattr(node.reader._threads, "submit", lambda *it: calls.append(it) or submit(*it))
+
+    assert scan_processes(set(), naming=b"mark").words == {b"A=mark"}
+    assert len(calls) == 1
+
+
+def test_an_error_in_a_pass_reaches_its_caller(node):
+    with pytest.raises(ZeroDivisionError):
+        procfs.examine_each(lambda pid: 1 / pid, [1, 0, 2])
+
+
 def test_other_programs_than_the_daemon_read_processes_without_a_thread(monkeypatch):
-    with closing(ProcessReader()) as reader, procfs.reading_memory_with(reader.read):
+    with closing(ProcessReader()) as reader, procfs.reading_memory_with(reader):
         pass
     monkeypatch.delattr(threading.Thread, "start")
 
