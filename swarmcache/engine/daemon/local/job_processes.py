@@ -73,14 +73,14 @@ def _counts(process: procfs.Process, mark: Anchor) -> bool:
     return is_cgroup or not process.is_interactive_shell
 
 
-class Found(NamedTuple):
+class FoundJobs(NamedTuple):
     """``running`` has a process of each job that runs. ``present`` adds those with only a shell."""
 
     running: dict[Job, int]
     present: set[Job]
 
 
-def find(jobs: Mapping[Job, Set[Anchor]]) -> Found:
+def find(jobs: Mapping[Job, Set[Anchor]]) -> FoundJobs:
     """Look for the processes of these jobs, in one pass for all users. Raises LocalError."""
     by_mark: dict[tuple[int | None, Anchor], list[Job]] = {}  # by uid, and anchor or job id
     by_session: dict[int, list[Job]] = {}
@@ -108,7 +108,7 @@ def find(jobs: Mapping[Job, Set[Anchor]]) -> Found:
     with disk_errors("list the processes"):
         pids = procfs.process_ids() if jobs else []
 
-    found = Found({}, set())
+    found = FoundJobs({}, set())
     for pid, its_jobs in zip(pids, procfs.examine_each(jobs_of_process, pids), strict=True):
         for job, counts in its_jobs:
             found.present.add(job)
