@@ -25,6 +25,7 @@ class Keeper(TypedDict):
     kind: str
     id: str  # the number of the job, session or process; empty for ``another user``
     user: str  # the name of its user; empty for ``another user``
+    pid: int | None  # of a job or session with a claim: one of its processes
 
 
 class CachedFile(PathKeys):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+
+from msgspec import structs
 
 from swarmcache.directories.store.stays import USES, Reason, Stay
 from swarmcache.engine.daemon.local.ipc import is_admin
@@ -34,23 +36,31 @@ def reason_of(stay: Stay) -> Use:
     return USES[max(stay.reasons - {Reason.PART}, default=Reason.NONE)]
 
 
-def keepers_of(stay: Stay, pid: int | None, reader: User) -> list[Keeper]:
+def keepers_of(
+    stay: Stay, pid: int | None, reader: User, witnesses: Mapping[Job, int]
+) -> list[Keeper]:
     """The jobs that claim or hold a copy, and a process that uses it. Blocks.
+
+    A claim lasts while its job has any process, even one that has outlived the job's script. So
+    such a job is named with one of its processes, from ``witnesses``.
 
     For anyone but an admin, one nameless entry stands for all of other users, and for their pins.
     """
-    keepers = [(job.uid, _of_job(job)) for job in sorted(stay.claimed_by | stay.held_by)]
+    keepers = [
+        (job.uid, _of_job(job, witnesses.get(job, 0) if job in stay.claimed_by else 0))
+        for job in sorted(stay.claimed_by | stay.held_by)
+    ]
     if pid and (uid := procfs.owner_of(pid)) is not None:
         keepers.append((uid, Keeper("process", str(pid))))
 
     shown = [(uid, each) for uid, each in keepers if is_admin(reader) or uid == reader.uid]
-    named = [Keeper(each.kind, each.id, user_name(uid)) for uid, each in shown[:KEEPERS_MAX]]
+    named = [structs.replace(each, user=user_name(uid)) for uid, each in shown[:KEEPERS_MAX]]
     has_others_pin = any(reader.uid != uid < OWNER_MIN for uid in stay.pinned_by)
     is_hiding = len(shown) < len(keepers) or (has_others_pin and not is_admin(reader))
     return [*named, Keeper("another user")] if is_hiding else named
 
 
-def _of_job(job: Job) -> Keeper:
+def _of_job(job: Job, pid: int) -> Keeper:
     if job.scheduler_id:
-        return Keeper("job", job.scheduler_id)
-    return Keeper("session", str(job.session))
+        return Keeper("job", job.scheduler_id, pid=pid)
+    return Keeper("session", str(job.session), pid=pid)

@@ -70,7 +70,7 @@ FORMATS = {
     "state": "<10",
     "pinned by": "<10",
     "cached by": "<10",
-    "kept by": "<15",
+    "kept by": "<28",
 }
 TERMINAL_FORMATS = FORMATS | {"age": ">4", "used": ">4", "state": "<12"}
 HIDDEN_FIRST = ("cached by", "pinned by", "kept by", "replicas", "age")
@@ -121,10 +121,11 @@ def ls(
     "replicas" counts the other nodes that hold it ("-" if the tracker is unreachable). An
     "unverified" copy is hashed again before its next use.
 
-    Otherwise "state" says why a copy is not evicted: it is "in use" by a process, "pinned",
-    "claimed" by a running job, or "young" if it was used within cache.min_age. An "idle" one may be
-    evicted. "kept by" names the job, session or process. Unless you are root, those of other users
-    are shown as "another user".
+    Otherwise "state" says why a copy is not evicted: it is "pinned", "claimed" by a running
+    job, "held" by a program, "in use" by a process, or "young" if it was used within cache.min_age.
+    The first that applies is shown. An "idle" one may be evicted. "kept by" names the job or
+    session with a process that keeps its claim alive, or a process that uses the copy. Unless you
+    are root, those of other users are shown as "another user".
 
     Root sees all files and, under "cached by", the users who asked for them. Other users see only
     their own. A copy is marked "outdated" once a request has found its original changed.
@@ -373,7 +374,10 @@ def file_fields(file: FileListed) -> json_output.CachedFile:
         "verified": file.verified,
         "in_use": file.in_use,
         "reason": file.reason,
-        "kept_by": [{"kind": each.kind, "id": each.id, "user": each.user} for each in file.kept_by],
+        "kept_by": [
+            {"kind": each.kind, "id": each.id, "user": each.user, "pid": each.pid or None}
+            for each in file.kept_by
+        ],
         "replicas_elsewhere": file.replicas_elsewhere,
     }
     add_exact_path(fields, file.path)
@@ -449,12 +453,16 @@ def _cells(file: FileListed) -> dict[str, str]:
         "state": _state_text(file),
         "pinned by": _users_text(file.pinned_by),
         **({"cached by": _users_text(users)} if isinstance(users, list) else {}),
-        "kept by": ",".join(map(_keeper_text, file.kept_by)) or "-",
+        "kept by": ",".join(map(_keeper_with_process, file.kept_by)) or "-",
     }
 
 
 def _keeper_text(keeper: Keeper) -> str:
     return escape_controls(f"{keeper.kind} {keeper.id}".rstrip())
+
+
+def _keeper_with_process(keeper: Keeper) -> str:
+    return _keeper_text(keeper) + (f" (process {keeper.pid})" if keeper.pid else "")
 
 
 def _users_text(names: list[str]) -> str:
@@ -471,4 +479,4 @@ def _kind_text(file: FileListed) -> str:
 def _state_text(file: FileListed) -> str:
     if not file.verified:
         return "unverified"
-    return "in use" if file.in_use else file.reason
+    return file.reason.replace("_", " ")

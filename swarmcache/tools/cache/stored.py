@@ -302,7 +302,8 @@ class FilePage:
             stay = with_directories(own, (each.stay for each in item.directories))
             in_directories = (each.pid for each in item.directories if each.pid)
             pid = pids.get(item.version_id) or next(in_directories, None)
-            states.append(_State(_is_in_use(own), reason_of(stay), keepers_of(stay, pid, reader)))
+            kept_by = keepers_of(stay, pid, reader, self.context.jobs.witnesses)
+            states.append(_State(_is_in_use(own), reason_of(stay), kept_by))
         return states
 
 
@@ -488,7 +489,9 @@ class StoredDirectory:
             unpacked=record.scope is Scope.EXTRACTION,
             outdated=record.outdated,
             reason=reason_of(self.stay),
-            kept_by=await self.context.on_disk(keepers_of, self.stay, self.pid, reader),
+            kept_by=await self.context.on_disk(
+                keepers_of, self.stay, self.pid, reader, self.context.jobs.witnesses
+            ),
         )
         if whole and not selected.part:
             large_files = await self.context.on_disk(selected.large_files)

@@ -33,7 +33,7 @@ def test_a_pin_shows_without_its_column():
     assert row.split()[:4] == ["1023.0", "GiB", "1s", "pinned"]
 
 
-@pytest.mark.parametrize("width", [None, 250])
+@pytest.mark.parametrize("width", [None, 270])
 def test_a_pipe_and_a_wide_terminal_get_everything(width):
     assert lines(width)[1].split()[4:] == ["2", "idle", "ann", "ann", "-", PATH]
 
@@ -43,6 +43,12 @@ def test_a_narrow_terminal_names_the_job_instead_of_the_state():
 
     assert lines(80, **claimed)[1].split()[3:5] == ["job", "4711"]
     assert lines(None, **claimed)[1].split()[5:10] == ["claimed", "-", "ann", "job", "4711"]
+
+
+def test_the_state_of_an_open_copy_is_its_first_reason_and_a_claim_names_its_process():
+    _, row = lines(None, in_use=True, reason="claimed", kept_by=[Keeper("job", "7", "ann", 70)])
+
+    assert row.split()[5] == "claimed" and "job 7 (process 70)" in row
 
 
 def test_control_characters_in_user_names_are_escaped():
