@@ -13,6 +13,7 @@ import os
 import random
 import secrets
 import select
+import shlex
 import shutil
 import sys
 import tempfile
@@ -159,9 +160,17 @@ class Demo:
         if self._stay:
             sockets = [self._socket(number) for number in range(1, NODES + 1)]
             with suppress(Interrupted):  # the regular end
+                self._show_how_to_command()
                 line = f"The nodes keep fetching new files until Ctrl-C. Watch them at {dashboard}"
                 show_line(line, markup=False, soft_wrap=True)
                 run_jobs(self._file.parent, sockets, self._size_bytes)
+
+    def _show_how_to_command(self) -> None:
+        """Print a command for node 1 whose effect shows on the dashboard."""
+        socket, file = shlex.quote(str(self._socket(1))), shlex.quote(str(self._file))
+        self._console.print(f"To send a command to a node, name its socket (node1 to node{NODES}):")
+        command = f"  SWARMCACHE_SOCKET={socket} swarmcache pin {file}"
+        self._console.print(command, markup=False, soft_wrap=True)
 
     def _socket(self, number: int) -> Path:
         return self._socket_directory / f"node{number}.run" / "daemon.sock"

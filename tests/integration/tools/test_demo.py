@@ -124,7 +124,10 @@ def test_an_interrupted_demo_cleans_up(place: Path, moment: str, number: signal.
 def test_a_demo_that_stays_keeps_its_dashboard_busy_until_ctrl_c(place: Path) -> None:
     with start_demo(place, "--size", "100kB", "--stay") as demo:
         try:
+            command = next(line for line in demo.stdout if "SWARMCACHE_SOCKET=" in line)
             line = next(line for line in demo.stdout if "until Ctrl-C" in line)
+            environment = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+            subprocess.run(["sh", "-c", command], env=environment, check=True, timeout=60)
 
             def requests() -> int:
                 with urllib.request.urlopen(f"{line.split()[-1]}dashboard.json") as answer:
