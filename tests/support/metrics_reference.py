@@ -65,8 +65,9 @@ The label `directory` is the cache's directory on each disk. The tracker has a
 """
 TRACKER_NOTES = """\
 The label `path` names a path of the [site list](../administration/site-copies.md). It is `path 1`,
-`path 2` and so on, or with `tracker.show_site_paths` the path itself. The numbers can shift when
-the list changes.
+`path 2` and so on, or with `tracker.show_site_paths` the path itself. The numbers follow the
+order of `site.paths`, so they can shift when the list changes. If the nodes' lists differ, the one
+that most nodes have comes first.
 
 A *lease* is the grant of a [slot](../concepts/how-it-works.md#3-the-nodes-exchange-chunks) for a
 limited time.

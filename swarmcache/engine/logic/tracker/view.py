@@ -150,20 +150,27 @@ class Reporter(Protocol):
 def coverage(
     connected: Iterable[Reporter], down: Iterable[Reporter], now_s: float
 ) -> list[SitePath]:
-    """One entry for each path that a connected node lists, sorted by path.
+    """One entry for each path that a connected node lists, in the order of the site list.
 
     A path that one node lists is expected on all. A node has a *gap* if it does not list the path,
     or if its last check has failed or has left the copy incomplete. A fetch is no gap, and neither
     is a node that is down, since it runs no jobs.
     """
     nodes = list(connected)
-    paths = sorted(set[bytes]().union(*(node.site for node in nodes if node.site)))
+    paths = _listed_paths(nodes)
     if not paths:
         return []
 
     absent = [_described(node, DOWN, "it is not connected to the tracker") for node in down]
     named_max = max(1, NAMED_MAX // len(paths))
     return [_of_path(path, nodes, absent, named_max, now_s) for path in paths]
+
+
+def _listed_paths(nodes: Iterable[Reporter]) -> list[bytes]:
+    """The paths of the list that most nodes have, followed by those that only other lists have."""
+    counts = Counter(tuple(node.site) for node in nodes if node.site)
+    lists = sorted(counts, key=lambda paths: (-counts[paths], -len(paths), paths))
+    return list(dict.fromkeys(path for paths in lists for path in paths))
 
 
 def has_gap(node: Reporter, path_count: int) -> bool:
