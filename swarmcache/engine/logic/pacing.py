@@ -29,6 +29,23 @@ class Pacing:
         self._ended_s = -math.inf
         self._cost_s = 0.0
         self._paid_until_s = -math.inf  # the end of the pauses that earlier measurements need
+        self._current_s: float | None = None  # when the result was last known to be right
+        self._is_outdated = False
+
+    @property
+    def outdated_since_s(self) -> float | None:
+        """When the result was last known to be right. None if the last look found no change."""
+        return self._current_s if self._is_outdated else None
+
+    def looked(self, state: Hashable, now_s: float) -> None:
+        """Note the present state, for ``outdated_since_s``."""
+        self._is_outdated = state != self._state
+        if not self._is_outdated:
+            self._current_s = now_s
+
+    def renewed(self, began_s: float) -> None:
+        """Note a new result. It may lack the changes since its measurement began."""
+        self._current_s = began_s
 
     def is_due(self, state: Hashable, now_s: float) -> bool:
         """Whether to measure although nobody has asked."""

@@ -53,6 +53,12 @@ class UsageMeter:
         self._walk = _Repeated(context, loose_state_of, self._count_loose, WALK_PAUSE_FACTOR)
         self._sum = _Repeated(context, state_of, self._add_up, PAUSE_FACTOR)
 
+    @property
+    def outdated_since_s(self) -> float | None:
+        """When all of ``latest`` was last known to be right. None if no change is known since."""
+        times_s = (each.pacing.outdated_since_s for each in (self._walk, self._sum))
+        return min((time_s for time_s in times_s if time_s is not None), default=None)
+
     async def current(self) -> UsageByUser:
         """The usage, measured now if that is quick, and otherwise as last measured."""
         began_s = now_s()
@@ -138,10 +144,13 @@ class _Repeated:
 
     async def begin_if_due(self) -> None:
         try:
-            if self._running is None and self.pacing.is_due(await self._state(), now_s()):
-                self._begin()
+            state = await self._state()
         except LocalError as error:
             log.error("cannot look for changes in the cache: %s", error)
+            return
+        self.pacing.looked(state, now_s())
+        if self.pacing.is_due(state, now_s()):
+            self._begin()
 
     def _begin(self) -> None:
         if self._running is None:
@@ -153,6 +162,7 @@ class _Repeated:
             state = await self._state()
             cost_s = await self._measure()
             self.pacing.measured(state, cost_s, now_s())
+            self.pacing.renewed(self._began_s)
         except LocalError as error:
             log.error("cannot measure the cache: %s", error)
             self.pacing.measured(None, now_s() - self._began_s, now_s())

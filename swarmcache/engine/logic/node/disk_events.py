@@ -87,8 +87,8 @@ class DiskEvents:
             case ev.DiskMeasured():
                 self._session.disk, self._session.disks_lost = event.disk, event.lost
                 self._session.disk_full = event.full
-                sizes = (event.usage or {}).items()
-                self._session.usage = {Use(key): size for key, size in sizes if size}
+                usage = {Use(key): size for key, size in (event.usage or {}).items() if size}
+                self._session.report_usage(usage, event.usage_outdated_since_s, now_s)
                 self._session.evictions = event.evictions or self._session.evictions
 
     def _handle_space(

@@ -4,6 +4,7 @@ A connection starts with everything that a restarted tracker needs: held leases,
 counters. Heartbeats then carry the node's clock, in which the tracker expresses lease deadlines.
 They are frequent while leases or downloads depend on them, and rare otherwise.
 A fallback also brings the next heartbeat forward, so that the tracker learns of it within a second.
+A change of the cache's usage does so too, but by less.
 A heartbeat has a ``NodeIncrease`` only if one of those counters has grown.
 The tracker of a large cluster may lengthen the period of a node that only downloads.
 
@@ -51,6 +52,8 @@ from swarmcache.values.usage import Use
 
 HEARTBEAT_BUSY_S = 1.0
 HEARTBEAT_IDLE_S = 10.0
+# After a change of the usage. Even 10,000 nodes then stay within the tracker's HEARTBEATS_PER_S.
+HEARTBEAT_USAGE_S = 5.0
 # Only the replies tell a download that it waits for a slot, so two must fit into its stall timeout.
 HEARTBEAT_STALL_FRACTION = 0.4
 # The tracker replies to a heartbeat in milliseconds, and within 0.6 s under the highest load.
@@ -79,7 +82,6 @@ class Session:
         self.disk = DiskStatus()  # as last measured
         self.disks_lost = 0  # how many cache directories are out of use
         self.disk_full = False  # not even eviction would make room
-        self.usage: dict[Use, int] = {}
         self.asked_period_s = 0.0  # the heartbeat period that the tracker last asked for
         self.silent_mounts: list[tuple[str, float]] = []  # see ``MountsProbed``
         self.hung: dict[str, tuple[int, float]] = {}  # by file server: transfers, and since when
@@ -98,6 +100,9 @@ class Session:
         self._announces_with_heartbeat = False
         self._site: list[SiteCopy] | None = None  # the state of the site list
         self._site_due = False  # the tracker has not been told that state yet
+        self._usage: dict[Use, int] = {}
+        self._usage_outdated_since_s: float | None = None
+        self._usage_due = False  # the tracker has not been told those two yet
 
         self._hits = 0
         self._misses = 0
@@ -160,6 +165,7 @@ class Session:
             site=self._site,
         )
         self._site_due = False
+        self._usage_due = bool(self._usage)
         self._was_with_acting = is_acting
         if not is_acting:  # it has not seen what an acting tracker was told
             self._reported = self._reported_to_tracker
@@ -199,7 +205,8 @@ class Session:
         if self.connected:
             has_news = self._fallbacks_due or self._site_due
             period_s = HEARTBEAT_BUSY_S if has_news else self._period_s()
-            period_s = min(max(period_s, HEARTBEAT_BUSY_S), HEARTBEAT_IDLE_S)
+            period_max_s = HEARTBEAT_USAGE_S if self._usage_due else HEARTBEAT_IDLE_S
+            period_s = min(max(period_s, HEARTBEAT_BUSY_S), period_max_s)
             self._heartbeat_at_s = max(now_s, self._sent_s + period_s)
 
     def answered(self, now_s: float) -> None:
@@ -230,7 +237,9 @@ class Session:
             heartbeat.progress = self._progress()
             heartbeat.disks_lost = self.disks_lost
             heartbeat.disk_full = self.disk_full
-            heartbeat.usage = self.usage
+            heartbeat.usage, self._usage_due = self._usage, False
+            if self._usage_outdated_since_s is not None:
+                heartbeat.usage_age_s = max(int(now_s - self._usage_outdated_since_s), 0)
             heartbeat.recent_fallbacks = self.recent_fallbacks.counts(now_s)
             if self._site_due:
                 heartbeat.site, self._site_due = self._site, False
@@ -247,6 +256,15 @@ class Session:
         """Replace the state of the site list."""
         self._site, self._site_due = copies, True
         self.schedule_heartbeat(now_s)
+
+    def report_usage(
+        self, usage: dict[Use, int], outdated_since_s: float | None, now_s: float
+    ) -> None:
+        """Replace the bytes by reason. ``outdated_since_s``: see ``DiskMeasured``."""
+        if (usage, outdated_since_s) != (self._usage, self._usage_outdated_since_s):
+            self._usage, self._usage_outdated_since_s = usage, outdated_since_s
+            self._usage_due = True
+            self.schedule_heartbeat(now_s)
 
     # --- hung transfers ---------------------------------------------------------------------------
 

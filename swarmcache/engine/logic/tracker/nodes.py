@@ -80,6 +80,7 @@ class Node(Struct):
     disks_lost: int = 0  # how many of its cache directories are out of use
     disk_full: bool = False  # not even eviction would make room
     usage: dict[Use, int] = field(default_factory=dict)
+    usage_age_s: int | None = None  # at ``clock_at_s``; None unless its cache had changed since
     recent_fallbacks: dict[str, int] = field(default_factory=dict)
     site: dict[bytes, SiteCopy] | None = None  # its site list by path, if it keeps one
     hung: tuple[str, ...] = ()  # the file servers that hang on this node

@@ -329,6 +329,7 @@ class TrackerState:
         node.disks_lost = message.disks_lost
         node.disk_full = message.disk_full
         node.usage = message.usage
+        node.usage_age_s = message.usage_age_s
         node.recent_fallbacks = message.recent_fallbacks
         node.report_site(message.site)
         node.progress = message.progress

@@ -38,3 +38,13 @@ def test_requests_come_sooner_and_do_not_add_up_to_a_long_pause():
         assert not pacing.allows_request(now_s + 3)
 
     assert [pacing.is_due("other", now_s) for now_s in (1099, 1100)] == [False, True]
+
+
+def test_under_endless_changes_a_result_is_as_old_as_the_start_of_its_measurement():
+    pacing = Pacing(100)
+    pacing.looked("first", 0)
+    pacing.measured("first", 20, 21)
+    pacing.renewed(1)
+    pacing.looked("second", 22)
+
+    assert pacing.outdated_since_s == 1

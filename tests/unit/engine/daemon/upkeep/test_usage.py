@@ -1,6 +1,7 @@
 """The daemon's measurements of its cache."""
 
 import asyncio
+import itertools
 import threading
 from contextlib import asynccontextmanager
 from functools import partial
@@ -111,3 +112,21 @@ async def test_changes_share_a_costly_look_at_the_processes_which_is_made_up_for
 
     first, after_the_change, later = cache.measured
     assert first is after_the_change is not later
+
+
+async def test_the_usage_is_outdated_while_a_change_waits_for_its_measurement(cache, monkeypatch):
+    cpu_times_s = itertools.count(step=4)  # each sum is followed by a pause of 100 s or more
+    monkeypatch.setattr(usage.procfs, "thread_cpu_s", lambda: next(cpu_times_s))
+    async with watching(cache) as meter:
+        await counts_after_some_looks(cache)
+        cache.now_s = 10
+        await counts_after_some_looks(cache)
+        assert meter.outdated_since_s is None
+
+        cache.state, cache.now_s = 1, 50
+        await counts_after_some_looks(cache)
+        assert meter.outdated_since_s == 10
+
+        cache.now_s = 100
+        await counts_after_some_looks(cache)
+        assert meter.outdated_since_s is None
