@@ -45,7 +45,7 @@ class Head:
 
     def blames(self, reason):
         """Whether ``status`` ranks Ann and her node first, for this reason."""
-        size = r"3\d\.\d MiB"
+        size, reason = r"3\d\.\d MiB", reason.replace("_", " ")
         node = rf"node that keeps most.*\nnode2 +{size} +{size} {reason} +{ANN}: {size} {reason}"
         user = rf"user who keeps most.*\n{ANN} +{size} +{size} {reason} +node2: {size}"
         status = self.run("status")

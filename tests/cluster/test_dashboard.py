@@ -41,7 +41,7 @@ from tests.support.loop_disks import loop_disk
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 SECRET_NAME = "the-name-of-a-source"
-MARKUP = "<img src=x onerror=console.error(1)>&amp;"
+MARKUP = "<img src=x onerror=alert(1)>&amp;"
 NAMES = "#node-table tbody th"
 OVERFLOW = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
 NODES_TILE = "#summary > :last-child dd"
@@ -133,7 +133,7 @@ def test_the_page_shows_a_suspended_daemon_a_hung_mount_and_a_full_disk(browser,
         def wait_for_row(node, text):
             def is_shown():
                 rows = browser.texts("#node-table tbody tr")
-                return any(f"({node.address})" in row and text in row for row in rows)
+                return any(node.address in row.split() and text in row for row in rows)
 
             wait_until(is_shown, 90, text)
 
@@ -147,11 +147,11 @@ def test_the_page_shows_a_suspended_daemon_a_hung_mount_and_a_full_disk(browser,
         suspended.process.send_signal(signal.SIGCONT)
 
         wait_for_row(hung, "Mount hangs")
-        wait_for_row(full, "Disk full")
+        wait_for_row(full, "Cache full")
         percent = subprocess.check_output(["df", "--output=pcent", disk], text=True).split()[1]
         wait_for_row(full, percent.replace("%", " % ("))
         warnings = " ".join(browser.texts("#warnings li"))
-        assert f"({hung.address})" in warnings and f"({full.address})" in warnings
+        assert all(f":{node.address.rpartition(':')[2]}" in warnings for node in (hung, full))
 
         answering.set()
         wait_for_row(hung, "Idle")
@@ -202,7 +202,7 @@ async def test_the_focus_stays_when_the_filters_and_warnings_change(browser):
         await report(0, "Disk failed 1", disks_lost=1)
         browser.focus("#conditions [value=disk_failed]")
 
-        await report(1, "Disk full 1", disk_full=True)
+        await report(1, "Cache full 1", disk_full=True)
         assert browser.texts(":focus") == ["Disk failed 1"]
         await report(0, "Idle 1")
         assert browser.texts(":focus") == ["Disk failed 0"]
@@ -268,6 +268,7 @@ async def test_the_page_shows_which_nodes_are_blocked_and_why_on_a_phone(browser
         )
     ):
         heartbeat = Heartbeat(now_s(), usage=usage, disk_full=session == 1)
+        heartbeat.usage_age_s = 130 if session == 0 else None
         state.handle(MessageReceived(session, heartbeat), now_s())
     state.handle(NodeLost(2), now_s())
 
@@ -281,6 +282,8 @@ async def test_the_page_shows_which_nodes_are_blocked_and_why_on_a_phone(browser
         browser.wait_for_text("#warnings", reasons)
         totals = ["Not evictable on 2 nodes 10.0 GiB", "Rest of the cache 92.0 GiB"]
         assert browser.texts("#usage h3") == totals
+        note = "The sums leave out 1 lost node. The figures of 1 node are up to 2 min old."
+        assert browser.texts("#usage p") == [note]
         assert sums() == {
             "Pinned": "3.0 GiB",
             "Claimed": "7.0 GiB",
@@ -291,13 +294,14 @@ async def test_the_page_shows_which_nodes_are_blocked_and_why_on_a_phone(browser
 
         browser.press("#node-table button[value=kept]")
         assert browser.texts("tbody td:nth-child(3)") == [
-            "9.0 GiB (7.0 GiB claimed)",
+            "9.0 GiB (7.0 GiB claimed, 2.0 GiB pinned)",
             "5.0 GiB (5.0 GiB outputs)",
-            "1.0 GiB (1.0 GiB pinned)",
+            "1.0 GiB (1.0 GiB pinned) as of 2 min ago",
             "\N{EN DASH}",
         ]
         browser.type("#filter", "10.0.0.1:")
         assert sums() == {"Pinned": "2.0 GiB", "Claimed": "7.0 GiB"}
+        assert browser.texts("#usage p") == []
         assert browser.console() == []
 
     await watch(state, check)
@@ -343,7 +347,7 @@ async def test_text_from_nodes_stays_text(browser):
         browser.open(url)
         for part in ("#warnings", "#transfers", "#file-servers"):
             browser.wait_for_text(part, MARKUP)
-        assert [row.count(MARKUP) for row in browser.texts("#node-table tbody tr")] == [5, 5]
+        assert [row.count(MARKUP) for row in browser.texts("#node-table tbody tr")] == [4, 4]
         assert browser.evaluate("document.querySelectorAll('main img').length") == 0
         assert browser.console() == []
         with pytest.raises(AssertionError, match="TrustedHTML"):
@@ -381,7 +385,9 @@ async def test_ten_thousand_nodes_can_be_paged_sorted_and_filtered_on_a_phone(br
         browser.press("#node-table button[value=name]")
         assert browser.texts(NAMES)[:2] == ["node9999", "node9998"]
 
-        browser.type("#filter", "NODE123 10.0.4.")
+        browser.type("#filter", "NODE123")
+        assert browser.texts(NAMES) == ["node123"]
+        browser.type("#filter", " 10.0.4.")
         assert browser.texts(NAMES) == [f"node{number}" for number in range(1239, 1229, -1)]
         browser.type("#filter", " other")
         browser.wait_for_text("#node-footer", "No node matches")

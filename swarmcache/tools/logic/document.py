@@ -33,8 +33,9 @@ class NodeCondition(StrEnum):
 class NodeRow(Struct, array_like=True, gc=False):
     """One row of the table of nodes.
 
-    ``name``: unique among the rows. ``since_at_s``: when the node connected, or when it was lost.
+    ``name``: as in ``status``. ``since_at_s``: when the node connected, or when it was lost.
     ``usage``: its bytes for each of ``Document.uses``; empty if it has reported none.
+    ``usage_age_s``: the age of those figures if they trail the cache noticeably, and otherwise 0.
     """
 
     address: str
@@ -50,6 +51,7 @@ class NodeRow(Struct, array_like=True, gc=False):
     file_count: int
     occupied_bytes: int
     usage: tuple[int, ...]
+    usage_age_s: int
 
 
 class UseColumn(Struct, frozen=True):

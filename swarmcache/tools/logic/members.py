@@ -9,7 +9,7 @@ from swarmcache.membership.logic.gossip.members import MemberRecord
 from swarmcache.membership.logic.gossip.records import DiskHealth, MemberState
 from swarmcache.tools.logic.placement import KnownNode
 
-_TROUBLES = {DiskHealth.FULL: "its disk is full", DiskHealth.SICK: "its disk fails"}
+_TROUBLES = {DiskHealth.FULL: "its cache is full", DiskHealth.SICK: "its disk fails"}
 _STATE_TROUBLES = {
     MemberState.SUSPECT: "it does not answer",
     MemberState.DEAD: "it is dead",

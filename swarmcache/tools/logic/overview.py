@@ -22,6 +22,7 @@ from swarmcache.tools.logic.document import (
     Transfer,
 )
 from swarmcache.tools.logic.history import History, Step
+from swarmcache.tools.logic.node_names import node_names
 from swarmcache.tools.logic.version_order import version_order
 from swarmcache.values.file_servers import metric_label
 from swarmcache.values.ids import VersionId
@@ -29,6 +30,8 @@ from swarmcache.values.usage import Use
 
 # A node counts as not responding after this long without a heartbeat.
 OVERDUE_S = 1.5 * HEARTBEAT_IDLE_S
+# Bytes by reason that trail their cache by this long are shown with their age.
+USAGE_LIVE_S = 15.0
 
 TRANSFERS_MAX = 6  # each costs a pass over its members
 PERCENTS_MAX = 64  # the columns that fit a narrow screen
@@ -98,7 +101,7 @@ class Overview:
         at_s = now_s + self._wall_offset_s
         listed = view.site(now_s)
         nodes = list(self._nodes(view, len(listed), now_s))
-        _tell_apart(nodes)
+        _name_as_in_status(nodes)
         file_servers = _file_servers(view)
         recent = self._history.recent()
         site = dict(zip(public_names(listed, show_paths=self._show_paths), listed, strict=True))
@@ -132,20 +135,26 @@ class Overview:
                 condition = NodeCondition.TRANSFERRING
             else:
                 condition = NodeCondition.IDLE
-            yield self._row(node, condition, node.connected_s, is_connected=True)
+            yield self._row(node, condition, node.connected_s, now_s, is_connected=True)
         for node, lost_s in view.nodes.lost(now_s):
             was_silent = node.timed_out or lost_s > node.clock_at_s + OVERDUE_S
             is_recent = now_s < lost_s + LOST_WARNING_S
             condition = NodeCondition.SILENT if was_silent and is_recent else NodeCondition.LOST
-            yield self._row(node, condition, lost_s, is_connected=False)
+            yield self._row(node, condition, lost_s, now_s, is_connected=False)
 
     def _row(
-        self, node: Node, condition: NodeCondition, since_s: float, *, is_connected: bool
+        self,
+        node: Node,
+        condition: NodeCondition,
+        since_s: float,
+        now_s: float,
+        *,
+        is_connected: bool,
     ) -> NodeRow:
         address, disk = node.address, node.disk
         return NodeRow(
             address.node,
-            address.name or address.node,
+            address.name,
             address.rack,
             node.version,
             condition,
@@ -157,15 +166,24 @@ class Overview:
             disk.file_count,
             disk.occupied_bytes,
             tuple(map(node.usage.get, _USES, repeat(0))) if node.usage else (),
+            _usage_age_s(node, now_s),
         )
 
 
-def _tell_apart(rows: list[NodeRow]) -> None:
-    """Add the address to each name that several daemons have, such as those of one host."""
-    counts = Counter(row.name for row in rows)
+def _usage_age_s(node: Node, now_s: float) -> int:
+    """See ``NodeRow``. Figures do not age while heartbeats say that the cache is unchanged."""
+    silent_s = now_s - node.clock_at_s
+    if node.usage_age_s is None:
+        return int(silent_s) if silent_s > OVERDUE_S else 0
+    age_s = node.usage_age_s + silent_s
+    return int(age_s) if age_s >= USAGE_LIVE_S else 0
+
+
+def _name_as_in_status(rows: list[NodeRow]) -> None:
+    """Replace the host name of each row with the node's name."""
+    names = node_names({row.address: row.name for row in rows})
     for row in rows:
-        if counts[row.name] > 1:
-            row.name = f"{row.name} ({row.address})"
+        row.name = names[row.address]
 
 
 def _site_row(name: str, path: SitePath) -> SiteRow:

@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 from swarmcache.engine.terminal.layout import ERROR, WARNING, Column, Line, Row, paragraph, table
 from swarmcache.engine.terminal.output import duration_text
 from swarmcache.engine.wire.status import INCOMPLETE, UNLISTED
+from swarmcache.tools.logic.node_names import node_names
 from swarmcache.tools.status.plain_nodes import refused_plain_nodes
 from swarmcache.values.units import rounded_size
 from swarmcache.values.usage import Use, kept, kept_bytes
@@ -244,6 +245,8 @@ def _disk_state(node: Fields) -> str | None:
     """
     if node.get("disks_lost") and node.get("disk") != "sick":
         return f"{node['disks_lost']} lost"
+    if node.get("disk") == "full":  # also at cache.max_usage, on a disk with much free space
+        return "cache full"
     return node.get("disk")
 
 
@@ -255,21 +258,8 @@ def _node_order(node: Fields) -> tuple[int, list[str | int]]:
 
 
 def _node_names(nodes: Sequence[Fields]) -> dict[str, str]:
-    """The name to show for each node, by its address.
-
-    It is the first unique one of: the short host name, that name with the port, and the address.
-    Jobs that share a swarm may run on one host.
-    """
-    hosts = {each["node"]: str(each.get("name") or "").partition(".")[0] for each in nodes}
-    choices = {
-        node: [host, f"{host}:{node.rpartition(':')[2]}"] if host else []
-        for node, host in hosts.items()
-    }
-    uses = Counter(name for names in choices.values() for name in names)
-    return {
-        node: next((name for name in names if uses[name] == 1), node)
-        for node, names in choices.items()
-    }
+    """The name to show for each node, by its address."""
+    return node_names({each["node"]: str(each.get("name") or "") for each in nodes})
 
 
 def _nodes_summary(nodes: Sequence[Fields]) -> str:
@@ -331,7 +321,7 @@ def _usage(where: str, usage: Mapping[str, int], limits: Limits) -> Iterator[Lin
 
 def _reason_text(reason: tuple[str, int]) -> str:
     use, size_bytes = reason
-    return f"{rounded_size(size_bytes)} {use}"
+    return f"{rounded_size(size_bytes)} {use.replace('_', ' ')}"
 
 
 def _usage_by_node(

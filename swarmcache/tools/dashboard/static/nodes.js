@@ -12,7 +12,7 @@ const CONDITIONS = {
   silent: { label: "Not responding", kind: "bad" },
   disk_failed: { label: "Disk failed", kind: "bad" },
   mount_hangs: { label: "Mount hangs", kind: "bad" },
-  disk_full: { label: "Disk full", kind: "bad" },
+  disk_full: { label: "Cache full", kind: "bad" },
   site_gap: { label: "Gap in site list", kind: "warn" },
   transferring: { label: "Transferring", kind: "busy" },
   idle: { label: "Idle", kind: "good" },
@@ -23,16 +23,16 @@ const MEANINGS = {
   silent: "The daemon no longer answers the tracker. After an hour it counts as lost",
   disk_failed: "A cache directory is out of use, because its disk failed, is missing or hangs",
   mount_hangs: "A file server has not answered this node for 10 s",
-  disk_full: "Even eviction would make almost no room in the cache",
+  disk_full: "Even eviction would make almost no room, within the cache's limits or on its disk",
   site_gap: "The node lacks a path of the site list, or a part of it",
   transferring: "The node takes part in a download",
   idle: "The node is connected, and takes part in no download",
 };
 const COLUMN_MEANINGS = {
-  name: "The host's name, with the daemon's address if several daemons have that name",
+  name: "The name that swarmcache status prints: the host's, with the port if it has several daemons",
   condition: "The first of the states that applies",
-  kept: "The room that cannot be evicted, and its largest reason. For all reasons of a node,"
-    + " filter by its address",
+  kept: "The room that cannot be evicted, by reason, and its age if the node is slow to measure it."
+    + " It can exceed Cached by what jobs have written",
   disk: "Use%, Used and Size of df, over the cache's disks. Blocks that are reserved for root"
     + " count as neither used nor free",
   used: "What the copies take, with the room that is reserved for downloads",
@@ -95,10 +95,10 @@ let data;
 // An array of the document as an object. The order is that of NodeRow in document.py.
 export function parseNode(row) {
   const [address, name, rack, version, condition, is_connected, since_at_s, ...disk] = row;
-  const [capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes, usage] = disk;
+  const [capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes, usage, usage_age_s] = disk;
   return {
     address, name, rack, version, condition, is_connected, since_at_s,
-    capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes, usage,
+    capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes, usage, usage_age_s,
   };
 }
 
@@ -109,9 +109,13 @@ function badge({ condition }) {
 
 function kept(node) {
   if (!node.usage.length) return "–";
-  const reason = keptReasons([node], data.uses, 1);
+  const reasons = keptReasons([node], data.uses);
   const total = size(keptBytes([node], data.uses));
-  return [total, reason && html("span", { class: "muted" }, ` (${reason})`)];
+  const age = node.is_connected && node.usage_age_s > 0 && `as of ${duration(node.usage_age_s)} ago`;
+  return html("div", { class: "kept" },
+    total,
+    reasons && html("span", { class: "muted" }, ` (${reasons})`),
+    age && [" ", html("span", { class: "queue" }, age)]);
 }
 
 function disk(node) {
@@ -177,10 +181,19 @@ export function showNodes(latest) {
   render(byId("node-footer"), nodes.length ? pager(first, nodes.length, lastPage) : noNodes());
 }
 
-// The nodes that match every word of the filter.
+// Whether swarmcache status may print `text` for a node. It may know more daemons of that host.
+function isCalled({ name, address }, text) {
+  const port = address.slice(address.lastIndexOf(":"));
+  return [name, name + port, address].some((each) => each.toLowerCase() === text);
+}
+
+// The node that the filter names, so that node1 does not find node10. Otherwise the nodes that
+// match every word.
 function filtered(nodes) {
   const words = byId("filter").value.toLowerCase().split(/\s+/).filter(Boolean);
   if (!words.length) return nodes;
+  const named = nodes.filter((node) => isCalled(node, words.join(" ")));
+  if (named.length) return named;
   return nodes.filter(({ name, address, rack, version }) => {
     const fields = `${name} ${address} ${rack} ${version}`.toLowerCase();
     return words.every((word) => fields.includes(word));

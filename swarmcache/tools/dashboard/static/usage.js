@@ -1,7 +1,7 @@
 // The bytes in the nodes' caches, by the reason for which they are there.
 
 import { byId, html, meter, render } from "./dom.js";
-import { counted, size, sum } from "./format.js";
+import { counted, duration, size, sum } from "./format.js";
 
 // The label and the meaning of each value of Use in usage.py.
 const USES = {
@@ -31,13 +31,24 @@ const bytesOf = (parts) => sum(parts.map(({ bytes }) => bytes));
 export const keptBytes = (nodes, uses) => bytesOf(totals(nodes, uses).filter((it) => it.is_kept));
 
 // The largest `count` reasons of that room, such as "2.0 GiB claimed, 1.0 GiB pinned".
-export const keptReasons = (nodes, uses, count) =>
+export const keptReasons = (nodes, uses, count = Infinity) =>
   totals(nodes, uses)
     .filter(({ is_kept, bytes }) => is_kept && bytes)
     .sort((a, b) => b.bytes - a.bytes)
     .slice(0, count)
     .map(({ label, bytes }) => `${size(bytes)} ${label.toLowerCase()}`)
     .join(", ");
+
+// What the sums over `reporting`, which are some of `nodes`, leave out or show late.
+function caveats(nodes, reporting) {
+  const lost = nodes.filter((node) => !node.is_connected).length;
+  const ages_s = reporting.map((node) => node.usage_age_s).filter(Boolean);
+  const oldest = duration(ages_s.reduce((a, b) => Math.max(a, b), 0));
+  return [
+    lost && `The sums leave out ${counted(lost, "lost node")}.`,
+    ages_s.length && `The figures of ${counted(ages_s.length, "node")} are up to ${oldest} old.`,
+  ].filter(Boolean).join(" ");
+}
 
 // Shows the sums over those of `nodes` that are connected and report their usage.
 export function showUsage(nodes, uses) {
@@ -52,8 +63,10 @@ export function showUsage(nodes, uses) {
     html("section", { style: `flex-grow: ${items.length}` },
       html("h3", {}, `${title} `, html("b", {}, size(bytesOf(items)))),
       html("dl", {}, items.map(item)));
+  const note = caveats(nodes, reporting);
   render(byId("usage"),
     group(`Not evictable on ${counted(reporting.length, "node")}`,
       parts.filter(({ is_kept }) => is_kept)),
-    group("Rest of the cache", parts.filter(({ is_kept }) => !is_kept)));
+    group("Rest of the cache", parts.filter(({ is_kept }) => !is_kept)),
+    note && html("p", { class: "muted" }, note));
 }

@@ -74,7 +74,7 @@ def test_an_unmeasured_disk_has_unknown_usage(standing_in: bool) -> None:
     ("state", "disk", "trouble"),
     [
         (MemberState.ALIVE, DiskHealth.OK, ""),
-        (MemberState.ALIVE, DiskHealth.FULL, "its disk is full"),
+        (MemberState.ALIVE, DiskHealth.FULL, "its cache is full"),
         (MemberState.ALIVE, DiskHealth.SICK, "its disk fails"),
         (MemberState.SUSPECT, DiskHealth.OK, "it does not answer"),
         (MemberState.DEAD, DiskHealth.SICK, "it is dead"),

@@ -218,3 +218,15 @@ def test_a_node_that_stopped_answering_pings_is_not_responding_for_an_hour(bench
 
     bench.wait_until(bench.now_s + LOST_WARNING_S)
     assert bench.conditions() == {"hung": "lost", "killed": "lost"}
+
+
+def test_a_usage_has_an_age_only_if_it_trails_the_cache_for_long(bench):
+    bench.connect("current", "measuring", "slow", "silent")
+    bench.wait_until(bench.now_s + 16, "current", "measuring", "slow")
+    for name, age_s in (("current", None), ("measuring", 2), ("slow", 40)):
+        bench.say(name, Heartbeat(bench.now_s, usage_age_s=age_s))
+
+    rows = bench.overview.describe(bench.state.view(), bench.now_s + 9).nodes
+
+    ages_s = {row.address: row.usage_age_s for row in rows}
+    assert ages_s == {"current": 0, "measuring": 0, "slow": 49, "silent": 25}

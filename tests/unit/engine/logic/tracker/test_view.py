@@ -16,6 +16,7 @@ from swarmcache.tools.doctor.cluster_checks import check_disks, check_site_list
 from swarmcache.tools.doctor.findings import Report
 from swarmcache.tools.logic.overview import Overview
 from swarmcache.tools.status.tables import Limits, status_lines
+from swarmcache.values.usage import Use
 
 PATH = b"/nfs/corpus"
 CLOCK_S = 9000.0  # of each node, when the tracker's shows 0
@@ -132,6 +133,20 @@ def test_dashboard_and_metrics_name_a_path_only_if_allowed(mixed, show_paths, na
     assert ("corpus" in public, "shard" in public) == (show_paths, False)
 
 
+def test_the_paths_are_numbered_as_in_the_list_that_most_nodes_have():
+    usual = [SiteCopy(b"/z"), SiteCopy(b"/a")]
+    state = tracker_with([SiteCopy(b"/a"), SiteCopy(b"/b"), SiteCopy(b"/z")], usual, usual)
+
+    assert [each["path"] for each in state.status(NOW_S)["site"]] == ["/z", "/a", "/b"]
+
+
+def test_status_writes_a_reason_as_words():
+    state = tracker_with([])
+    state.handle(MessageReceived(0, Heartbeat(CLOCK_S, usage={Use.IN_USE: 1 << 30})), 0.0)
+
+    assert "Usage in the cluster: 1.0 GiB in use" in text_of(state)
+
+
 def test_a_large_cluster_names_some_nodes_and_counts_all():
     fetching = [[SiteCopy(PATH)]] * NAMED_MAX
     state = tracker_with(*fetching, [SiteCopy(PATH, "no_space", "full", CLOCK_S)])
@@ -152,5 +167,5 @@ def test_the_tracker_alone_tells_of_lost_and_full_disks():
     assert [caution.where for caution in report.cautions] == ["node1:7381", "node2:7381"]
     assert list(report.lines())[-1] == "warnings: 2 in all"
     assert metrics["swarmcache_lost_disk_nodes",] == metrics["swarmcache_full_disk_nodes",] == 1
-    disks = re.findall(r"^node\d +connected +(1 lost|\w+)", text_of(state), re.MULTILINE)
-    assert disks == ["1 lost", "full", "ok"]
+    disks = re.findall(r"^node\d +connected +(1 lost|cache full|ok)", text_of(state), re.MULTILINE)
+    assert disks == ["1 lost", "cache full", "ok"]
