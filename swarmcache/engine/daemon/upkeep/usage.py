@@ -43,7 +43,7 @@ class UsageMeter:
     ``on_measured`` is called when ``latest`` has been renewed.
     """
 
-    def __init__(self, context: Context, on_measured: Callable[[], None]) -> None:
+    def __init__(self, context: Context, on_measured: Callable[[], object]) -> None:
         self._context = context
         self._on_measured = on_measured
         self.latest = UsageByUser()
