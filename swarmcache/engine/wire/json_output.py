@@ -111,13 +111,14 @@ class ReplicatedFile(PathKeys):
     idle_s: float  # the time since its last use on any node
     nodes: list[str]  # the nodes' host names; their addresses if two nodes share a name
     holders: list[Holder]  # who has it on each node, and why it stays there
+    unpacked: NotRequired[bool]  # true for an unpacked archive, whose ``path`` is the archive's
 
 
 class ForgottenFiles(TypedDict):
     """What one node has removed."""
 
     node: str  # the node's host name; its address if two nodes share a name
-    dropped: int  # the number of files that it has removed; with ``--user``, for those users
+    dropped: int  # the number of files that it has removed; for the selected users, if any
     dropped_bytes: int  # their total size
     kept: int  # the number of selected files that it could not remove, such as pinned ones
 

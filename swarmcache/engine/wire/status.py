@@ -189,6 +189,7 @@ class Node(TrackerSession):
     # the same for each user who has any, by name; only your own unless you are an admin
     usage_by_user: dict[str, dict[str, int]]
     directories: list[Directory]  # its cache directories
+    permanent: bool  # false for the daemon of a job
     settings: RunningSettings | None  # null unless you are root or the daemon's user
 
 

@@ -1,15 +1,18 @@
-"""Answers an admin's queries: those of ``replicas`` and ``forget``, and ``status``'s about users.
+"""Answers the queries of ``replicas`` and ``forget``, and that of ``status`` about users.
 
-A query comes from the local client of root or the daemon's user, or from a holder of the cluster's
-secret: another daemon that relays it, or a command on the head. Each node matches the paths against
-its own index and decides what it may remove, so neither a global index nor the source is needed.
+A query comes from a local client, or from a holder of the cluster's secret: another daemon that
+relays it, or a command on the head. ``user_queries.py`` confines that of a user who is no admin.
+Each node matches the paths against its own index and decides what it may remove, so neither a
+global index nor the source is needed.
+
 Replies are paged with backpressure: a node sends the next page only after the client has read the
 previous one.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import nullcontext
 from typing import TypeVar
 
 import msgspec
@@ -19,9 +22,10 @@ from swarmcache.engine.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.engine.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
+from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.net.rpc import Channel, NodeReply, ask_each, remote_pages
 from swarmcache.engine.store.cache_listing import Forgotten
-from swarmcache.engine.store.survey import Survey
+from swarmcache.engine.store.survey import Survey, matcher
 from swarmcache.engine.wire.control import (
     MESSAGE_MAX_BYTES,
     SURVEYED_MAX,
@@ -40,10 +44,11 @@ from swarmcache.engine.wire.control import (
     UserUsage,
     decode_from_admin,
 )
-from swarmcache.engine.wire.local import AskNodes
+from swarmcache.engine.wire.local import AskNodes, NodeSilent
 from swarmcache.errors import BadMessage, LocalError
 from swarmcache.tools.cache.unfinished import UnfinishedFiles
-from swarmcache.values.paths import is_within
+from swarmcache.tools.cache.user_queries import UserQueries
+from swarmcache.tools.logic.user_queries import QueryRefused, narrowed
 from swarmcache.values.usage import Use
 
 PAGE_BYTES = MESSAGE_MAX_BYTES // 4  # plus one item
@@ -52,26 +57,46 @@ Item = TypeVar("Item")
 
 
 class AdminHandler:
-    """Handles the local request and serves the ``admin`` RPC."""
+    """Handles the local request and serves the ``admin`` RPC.
+
+    ``serves_users``: it also relays the queries of users who are no admins.
+    """
 
     def __init__(
-        self, context: Context, transfers: FileTransfers, maintenance: Maintenance
+        self,
+        context: Context,
+        transfers: FileTransfers,
+        maintenance: Maintenance,
+        *,
+        serves_users: bool,
     ) -> None:
         self._maintenance = maintenance
         self._transfers = transfers
         self._context = context
+        self._serves_users = serves_users
+        self._users = UserQueries(context)
         context.rpc.serve("admin", decode_from_admin, self._serve)
 
     async def handle(self, connection: LocalConnection, request: AskNodes, _: list[int]) -> None:
-        if not is_admin(connection.user):
-            raise LocalError("only root and the daemon's own user may do that")
         cancel_on_disconnect(connection)
+        user = connection.user
 
         async def send(reply: NodeReply) -> None:
             connection.send(reply)
             await connection.drained()
 
-        await ask_each(request.nodes, request.query, self._pages, send)
+        if is_admin(user):
+            await ask_each(request.nodes, request.query, self._pages, send)
+            return
+        if not self._serves_users:
+            raise QueryRefused("only root and the daemon's own user may do that")
+
+        query = narrowed(request.query, user.uid, user.name)
+        with self._users.running(user.uid):
+            nodes = await self._users.callable_among(user.uid, request.nodes)
+            for address in sorted(set(request.nodes) - nodes):
+                await send(NodeSilent(address, "it is no running node of this cluster"))
+            await ask_each(nodes, query, self._pages, send)
 
     def _pages(self, query: AdminQuery, node: str) -> AsyncIterator[AdminPage]:
         if node == self._context.address.node:
@@ -83,10 +108,13 @@ class AdminHandler:
         query = await channel.receive()
         if isinstance(query, GoOn):
             raise BadMessage("expected a query about replicas")
+
+        caller = _caller_of(query)
         try:
-            async for page in self._own_pages(query):
-                channel.send(page)
-                await channel.receive()  # any message asks for the next page
+            with self._users.running(caller.uid) if caller else nullcontext():
+                async for page in self._own_pages(query):
+                    channel.send(page)
+                    await channel.receive()  # any message asks for the next page
         except LocalError as error:
             channel.send(SurveyFailed(str(error)[:1024]))
         else:
@@ -94,6 +122,11 @@ class AdminHandler:
 
     def _own_pages(self, query: AdminQuery) -> AsyncIterator[AdminPage]:
         """This node's answer. Iterating raises LocalError."""
+        if (caller := _caller_of(query)) is None:
+            return self._answer(query)
+        return self._users.confined(caller.uid, caller.name, self._answer(query))
+
+    def _answer(self, query: AdminQuery) -> AsyncIterator[AdminPage]:
         match query:
             case SurveyReplicas():
                 return self._survey(query)
@@ -103,9 +136,15 @@ class AdminHandler:
                 return self._usage()
 
     async def _survey(self, query: SurveyReplicas) -> AsyncIterator[AdminPage]:
-        pages = Survey(self._context.cache.disks, _matcher(query.paths), query.users).pages()
-        async for page in self._from_disk(pages):
+        async for page in self._from_disk(Survey(self._context.cache.disks, query).pages()):
             for replicas in fitting(page):
+                yield ReplicasSurveyed(replicas)
+        if query.per_file:
+            return
+
+        unfinished = UnfinishedFiles(self._context, self._transfers, even_pinned=False)
+        for name in dict.fromkeys(query.users) or [None]:
+            for replicas in fitting(await unfinished.survey(matcher(query.paths), name)):
                 yield ReplicasSurveyed(replicas)
 
     async def _forget(self, query: ForgetReplicas) -> AsyncIterator[AdminPage]:
@@ -119,13 +158,14 @@ class AdminHandler:
         finally:
             self._maintenance.sweep_soon()
             self._maintenance.usage.invalidate()
-        await self._maintenance.usage.current()  # so that the admin's next command shows the result
+        if query.caller_uid is None:  # so that the admin's next command shows the result
+            await self._maintenance.usage.current()
 
     async def _forget_for(
         self, name: str | None, query: ForgetReplicas
     ) -> AsyncIterator[Forgotten]:
         """Remove the selected copies of one user, or (None) of all."""
-        context, matches = self._context, _matcher(query.paths)
+        context, matches = self._context, matcher(query.paths)
         even_pinned = query.force and name is None  # the pin may be another user's
         unfinished = UnfinishedFiles(context, self._transfers, even_pinned=even_pinned)
         yield await unfinished.forget(matches, name, query.unused_s)
@@ -148,9 +188,13 @@ class AdminHandler:
             yield page
 
 
-def _matcher(paths: Sequence[bytes]) -> Callable[[bytes], bool]:
-    """The test for a source at or below one of these paths. Without any, all sources pass."""
-    return lambda source: not paths or any(is_within(source, path) for path in paths)
+def _caller_of(query: AdminQuery) -> User | None:
+    """The user to whom a query is narrowed; None for an admin's. Raises BadMessage."""
+    if isinstance(query, ReportUsage) or query.caller_uid is None:
+        return None
+    if len(query.users) != 1:
+        raise BadMessage("a user's query must name exactly that user")
+    return User(query.caller_uid, query.users[0])
 
 
 def fitting(items: Iterable[Item]) -> Iterator[list[Item]]:

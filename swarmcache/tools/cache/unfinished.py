@@ -1,4 +1,4 @@
-"""Unfinished files for ``ls``, ``rm`` and ``forget``: downloads, and the chunks that they left.
+"""Unfinished files for the commands that list and remove: downloads, and the chunks they left.
 
 ``engine/logic/node/cancellations.py`` decides who may end a download.
 """
@@ -18,10 +18,12 @@ from swarmcache.engine.logic.groups import Group, PackGroup
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.cache_listing import Forgotten
 from swarmcache.engine.store.downloads.partial_files import ListedPartial
+from swarmcache.engine.wire.control import HeldReplica, ReplicaUser
 from swarmcache.engine.wire.snapshot import is_of_a_directory
 from swarmcache.system.clock import now_s
 from swarmcache.values.ids import VersionId
 from swarmcache.values.paths import is_within
+from swarmcache.values.usage import Use
 
 # How long a reply waits for the last I/O of ended downloads. A hung read frees its space later.
 ENDING_MAX_S = 5.0
@@ -73,16 +75,36 @@ class UnfinishedFiles:
 
         return user, lambda source: is_within(source, path)
 
-    async def forget(self, matches: Matches, user: str | None, unused_s: float | None) -> Forgotten:
-        """``remove`` for an admin. Files in a matching directory are counted with that one."""
-        files = await self.remove(matches, user, unused_s)
+    async def survey(self, matches: Matches, user: str | None) -> list[HeldReplica]:
+        """The partial files that ``forget`` selects, apart from those of a matching directory."""
+        partials = await self._partials_of(user, matches)
+        is_by_itself = await self._outside_directories(matches, user)
+        return [
+            HeldReplica(
+                file.version_id,
+                file.path,
+                file.size_bytes,
+                max(time.time() - partial.written_s, 0.0),
+                [ReplicaUser(partial.requester or "", Use.UNFINISHED)],
+            )
+            for partial in partials
+            for file in filter(is_by_itself, self._files_of(partial.version, matches))
+        ]
 
-        copies = await self._context.on_disk(select, self._disks, b"/", None)
-        copies = [copy for copy in copies if user in (None, copy.record.user.name)]
-        roots = [copy.record.root for copy in copies if not copy.record.complete]
-        for root in filter(matches, roots):
-            files = [file for file in files if not is_within(file.path, root)]
+    async def forget(self, matches: Matches, user: str | None, unused_s: float | None) -> Forgotten:
+        """``remove`` for ``forget``. Files in a matching directory are counted with that one."""
+        removed = await self.remove(matches, user, unused_s)
+        files = list(filter(await self._outside_directories(matches, user), removed))
         return Forgotten(len(files), sum(file.size_bytes for file in files), [])
+
+    async def _outside_directories(
+        self, matches: Matches, user: str | None
+    ) -> Callable[[FileVersion], bool]:
+        """The test for a file that is in none of the user's matching, unfinished directories."""
+        copies = await self._context.on_disk(select, self._disks, b"/", None)
+        records = [copy.record for copy in copies if user in (None, copy.record.user.name)]
+        roots = [record.root for record in records if not record.complete and matches(record.root)]
+        return lambda file: not any(is_within(file.path, root) for root in roots)
 
     async def remove(
         self, matches: Matches, user: str | None, unused_s: float | None = None

@@ -52,6 +52,11 @@ class StatusHandler:
         self._must_measure = False  # for one of those
         self._shortage: doc.Shortage | None = None  # as of the last request
 
+    @property
+    def is_permanent(self) -> bool:
+        """Whether this is a permanent daemon. That of a job reports no settings."""
+        return self._settings is not None
+
     def handle(self, connection: LocalConnection, request: StatusOf, _fds: list[int]) -> None:
         self._must_measure |= request.measure
         self._waiting.append(connection)
@@ -152,6 +157,7 @@ class StatusHandler:
             "usage": by_reason(usage),
             "usage_by_user": by_user(usage),
             "directories": msgspec.to_builtins(directories),
+            "permanent": self.is_permanent,
             "settings": self._settings,
         }
 

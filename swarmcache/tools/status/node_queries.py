@@ -1,4 +1,4 @@
-"""An admin's queries to the nodes, through the daemon or directly from a head without one."""
+"""Queries to the nodes, through the daemon or directly from a head without one."""
 
 from __future__ import annotations
 

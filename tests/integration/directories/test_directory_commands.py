@@ -96,7 +96,7 @@ def test_forget_removes_a_part_from_all_copies_unless_one_is_protected(cluster, 
 
     with Client(node.socket) as client, client.hold(model.parent, strict=True):
         refused = node.run(*forget)
-    assert (refused.returncode, b"in use" in refused.stderr) == (1, True)
+    assert (refused.returncode, b"it is held" in refused.stderr) == (1, True)
     run(node, "pin", model)
     assert node.run(*forget).returncode == 1
     assert contents(copy) == contents(model)

@@ -149,7 +149,7 @@ def test_forget_removes_a_dataset_from_all_nodes_and_nothing_else(
 
     code, nodes, stderr = forget(cluster.sources / "set")
     assert code == 1, "all of it was used within cache.min_age"
-    assert "was kept: it was used within cache.min_age (--unused-for 0" in stderr
+    assert "was kept: it is young: used within cache.min_age (--unused-for 0" in stderr
     assert nodes[cluster.id_of("b")] == {"dropped": 0, "dropped_bytes": 0, "kept": 4}
     assert cluster.holders(files[0]) == "bc"
 
@@ -187,8 +187,8 @@ def test_pinned_and_open_files_are_kept_and_reported(cluster: Cluster, forget: F
         "dropped_bytes": SIZE_BYTES,
         "kept": 3,
     }
-    holds = r"(session|job) \S+ holds it"
-    for file, why in ((pinned, "it is pinned"), (opened, "it is in use"), (held, holds)):
+    holds = r"it is held by (session|job) \S+"
+    for file, why in ((pinned, "it is pinned .*"), (opened, "it is in use"), (held, holds)):
         assert re.search(f"{cluster.id_of('b')}: '{file}' was kept: {why}\n", stderr)
     assert [cluster.holders(each) for each in (pinned, opened, held, idle)] == ["b", "b", "b", ""]
 
@@ -235,8 +235,8 @@ def test_a_user_can_neither_list_nor_drop_what_others_have(cluster: Cluster) -> 
 
     done = cluster.nodes["a"].run("forget", "--unused-for", "0", cluster.sources, uid=1001)
 
-    assert (done.returncode, done.stdout) == (1, b"")
-    assert b"only root and the daemon's own user may do that" in done.stderr
+    assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
+    assert cluster.nodes["a"].run("replicas", uid=1001).stdout == b""
     assert cluster.holders(file) == "ab"
 
 

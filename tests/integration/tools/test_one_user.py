@@ -1,9 +1,10 @@
-"""``replicas --user`` and ``forget --user``, with a real daemon and two users."""
+"""``replicas`` and ``forget`` for one user, by an admin or that user, with real daemons."""
 
 import json
 import os
 import subprocess
 import sys
+import tarfile
 from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,8 +27,9 @@ JOB_OPTIONS |= dict.fromkeys(["stdin", "stdout"], subprocess.PIPE)
 
 
 class Node:
-    def __init__(self, daemon, sources, stack):
-        self.daemon, self.sources, self.stack = daemon, sources, stack
+    def __init__(self, daemons, settings, sources, stack):
+        self.daemon, self.sources, self.stack = daemons.start_daemon("a", settings), sources, stack
+        self.start_login_node = lambda: daemons.start_daemon("login", settings)
 
     def get(self, uid, source):
         (copy,) = self.daemon.get(source, uid=uid)
@@ -64,7 +66,7 @@ def node():
         settings += '[cache]\nmin_free = 0\nmin_age = "0s"\n'
         daemons = stack.enter_context(LocalDaemons(top))
         daemons.start_tracker()
-        yield Node(daemons.start_daemon("a", settings), top / "sources", stack)
+        yield Node(daemons, settings, top / "sources", stack)
 
 
 @pytest.fixture(params=["file", "directory"])
@@ -102,7 +104,7 @@ def test_the_users_pin_or_claim_needs_force(node, source, reason, is_shared):
 
     code, said = node.forget(f"--user={ANN}")
     assert (code, anns.exists()) == (1, True)
-    assert ("it is pinned" if reason == "pinned" else "has got it and still runs") in said
+    assert (said.count("was kept"), f"it is {reason}" in said) == (1, True)
 
     assert node.forget("--force", f"--user={ANN}") == (0, "")
     assert not os.path.lexists(anns)
@@ -121,7 +123,10 @@ def test_a_directory_that_another_user_has_pinned_stays(node, part):
     code, said = node.forget("--force", f"--user={ANN}", node.sources / "set" / part)
 
     assert (code, (anns / "small").exists()) == (1, True)
-    assert "root has pinned it" in said
+    assert "it is pinned by root" in said
+    own = node.daemon.run("forget", "--force", "--unused-for=0", uid=ANN)
+    assert (own.returncode, (anns / "small").exists()) == (1, True)
+    assert b"it is pinned by an admin or the site list" in own.stderr
 
 
 def test_a_pin_on_another_users_copy_goes_without_that_copy(node, source):
@@ -171,7 +176,7 @@ def test_only_the_users_own_hold_keeps_the_link(node, holder):
 
         code, said = node.forget("--force", f"--user={ANN}")
 
-        assert (code, anns.exists(), "holds it" in said) == (holder == ANN,) * 3
+        assert (code, anns.exists(), "it is held by" in said) == (holder == ANN,) * 3
 
 
 def test_an_unknown_user_selects_nothing(node, source):
@@ -200,3 +205,47 @@ def test_a_user_gets_no_answer_about_others(node, source):
 
     assert (listed.returncode, listed.stdout) == (1, b"")
     assert (status.returncode, "users" in json.loads(status.stdout)) == (0, False)
+
+
+def test_a_user_lists_and_frees_only_own_copies_from_another_node(node, source):
+    login = node.start_login_node()
+    anns, bens = node.claim(ANN, source), node.claim(BEN, source)
+    secret = node.get(BEN, put(node.sources / "secret", 1000))
+    for uid in (ANN, BEN):
+        node.pin(uid, source)
+    node.daemon.wait_until_idle()
+
+    def as_ann(*arguments):
+        done = login.run(*arguments, uid=ANN)
+        return done.returncode, (done.stdout + done.stderr).decode()
+
+    code, table = as_ann("replicas")
+    _, line, total = table.splitlines()
+    assert (code, total.startswith("total: ")) == (0, True)
+    assert line.split()[4:7] == [f"{ANN}:", "pinned", f"{source}{'/' * source.is_dir()}"]
+    files = json.loads(as_ann("replicas", "--json")[1])
+    assert {each["user"] for file in files for each in file["holders"]} == {str(ANN)}
+    assert "secret" not in str(files)
+
+    assert as_ann("forget", "--force", "--unused-for=0", f"--user={BEN}")[0] == 1
+    code, said = as_ann("forget", "--unused-for=0")
+    assert (code, said.count("was kept: it is pinned (--force"), anns.exists()) == (1, 1, True)
+
+    assert as_ann("forget", "--force", "--unused-for=0")[0] == 0
+    assert (os.path.lexists(anns), bens.exists(), secret.exists()) == (False, True, True)
+    assert as_ann("replicas") == (0, "")
+    assert node.reasons()["large"] == {str(BEN): "pinned"}
+
+
+def test_an_unpacked_archive_is_listed_under_the_archives_path(node):
+    member, archive = put(node.sources / "member", 1000), node.sources / "some.tar"
+    with tarfile.open(archive, "w") as tar:
+        tar.add(member, "member")
+    os.utime(archive, (1e9, 1e9))
+    assert node.daemon.run("get", "--extract", archive, uid=ANN).returncode == 0
+
+    table = node.daemon.run("replicas", archive, uid=ANN).stdout.decode()
+    files = json.loads(node.daemon.run("replicas", "--json", archive, uid=ANN).stdout)
+
+    assert f"{archive} (unpacked, " in table
+    assert [file["path"] for file in files if file.get("unpacked")] == [str(archive)]

@@ -58,7 +58,7 @@ def build_dispatcher(
     dispatcher.route_async(local.ListViews, partial(list_views, context))
     dispatcher.route_async(local.AboutPlaces, LocateHandler(context).handle)
     dispatcher.route_async(local.SpaceAt, partial(answer_space, context))
-    admin = AdminHandler(context, transfers, maintenance)
+    admin = AdminHandler(context, transfers, maintenance, serves_users=status.is_permanent)
     dispatcher.route_async(local.AskNodes, admin.handle)
     prefetch = PrefetchHandler(context, transfers, directories)
     dispatcher.route_async(local.PrefetchTo, prefetch.handle)

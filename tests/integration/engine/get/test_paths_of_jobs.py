@@ -249,7 +249,7 @@ def test_forget_keeps_what_a_running_job_has_got_and_names_the_job(node, data, g
 
         done = node.run("forget", data / named)
 
-        assert f"job {os.getpid()} has got it" in os.fsdecode(done.stderr)
+        assert f"claimed by job {os.getpid()}" in os.fsdecode(done.stderr)
         assert content(path) == content(data / got)
 
 

@@ -5,6 +5,7 @@ import pytest
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.survey import Survey
 from swarmcache.engine.store.usage import Sightings, measure_usage, state_of
+from swarmcache.engine.wire.control import SurveyReplicas
 from swarmcache.system import procfs
 from swarmcache.system.files import in_use
 from swarmcache.values.usage import Use
@@ -23,7 +24,11 @@ def test_the_account_and_the_survey_see_a_job_without_a_lease(open_cache, monkey
 
     with job_in(used):
         usage = measure_usage(cache.disks)
-        listed = [each for page in Survey(cache.disks, bool, ()).pages() for each in page]
+        listed = [
+            each
+            for page in Survey(cache.disks, SurveyReplicas(per_file=True)).pages()
+            for each in page
+        ]
 
     assert usage[ME.name, Use.IDLE] // MIB == usage[ME.name, Use.IN_USE] // MIB == 2
     assert {each.path for each in listed} == {b"/idle/large", b"/used/large"}

@@ -1,0 +1,104 @@
+"""What ``replicas`` lists on one node, and that ``forget`` names the same."""
+
+import subprocess
+
+import pytest
+
+from swarmcache.engine.store.survey import Survey, matcher
+from swarmcache.engine.wire.control import KeptReplica, ReplicaUser, SurveyReplicas
+from swarmcache.tools.cache.user_queries import is_same_user
+from swarmcache.values.usage import Use
+from tests.support.directories.cached_trees import Tree, open_cache, store, version_of
+from tests.support.disk_helpers import ME, User
+
+__all__ = ["open_cache"]  # fixture
+ANN = User(ME.uid + 54321, "a-user-of-this-test")
+LARGE = bytes((1 << 20) + 1)
+FILES = {"small": b"1", "sub/small": b"22", "sub/large": LARGE}
+LARGE_KEY = version_of(b"/nfs/set/sub/large", LARGE).version_id
+
+
+def survey(cache, *paths, caller=None, per_file=False):
+    users, uid = ([caller.name], caller.uid) if caller else ([], None)
+    pages = Survey(cache.disks, SurveyReplicas(list(paths), users, per_file, uid)).pages()
+    return [each for page in pages for each in page]
+
+
+@pytest.mark.parametrize(
+    ("paths", "expected"),
+    [
+        ([], [(b"/nfs/set", 3, len(LARGE) + 3)]),
+        ([b"/nfs/set/sub", b"/nfs/set/sub/small"], [(b"/nfs/set/sub", 2, len(LARGE) + 2)]),
+        ([b"/nfs/set/small"], [(b"/nfs/set/small", None, 1)]),
+        ([b"/nfs/set/sub/large"], [(b"/nfs/set/sub/large", None, len(LARGE))]),
+        ([b"/nfs/set/missing", b"/nfs/se"], []),
+    ],
+)
+def test_a_directory_or_its_part_is_one_item_with_what_forget_drops(open_cache, paths, expected):
+    cache = open_cache()
+    Tree("/nfs/set", FILES).get(cache)
+
+    listed = survey(cache, *paths)
+    files = survey(cache, *paths, per_file=True)
+
+    assert [(each.path, each.files, each.size_bytes) for each in listed] == expected
+    dropped = sum(page.dropped for page in cache.forget(matcher(paths), 0.0))
+    assert len(files) == dropped == sum(each.files or 1 for each in listed)
+
+
+def test_a_large_file_has_its_own_item_for_what_its_directory_does_not_tell(open_cache):
+    cache = open_cache()
+    Tree("/nfs/set", FILES).get(cache)
+    store(cache, b"/nfs/set/sub/large", LARGE, ANN)
+    assert [user.user for user in survey(cache)[1].users] == [ANN.name]
+
+    cache.pin(LARGE_KEY, ME.uid)
+
+    assert ReplicaUser(ME.name, Use.PINNED) in survey(cache)[1].users
+
+
+@pytest.mark.parametrize("unused_s", [0.0, None])
+@pytest.mark.parametrize("user", [None, ME])
+def test_forget_names_a_pinned_directory_once(open_cache, user, unused_s):
+    cache = open_cache()
+    Tree("/nfs/set", FILES).get(cache)
+    cache.trees.disks()[0].all()[0].record.pinned_by = [ME.uid]
+
+    pages = cache.forget(matcher([]), unused_s, user=user)
+
+    assert [kept for page in pages for kept in page.kept] == [KeptReplica(b"/nfs/set", Use.PINNED)]
+
+
+@pytest.mark.parametrize("per_file", [False, True])
+def test_a_caller_sees_neither_the_directory_nor_the_pin_or_use_of_another(open_cache, per_file):
+    cache = open_cache()
+    copy = Tree("/nfs/set", FILES).get(cache)
+    store(cache, b"/nfs/set/sub/large", LARGE, ANN)
+    (before,) = survey(cache, caller=ANN, per_file=per_file)
+    cache.trees.disks()[0].all()[0].record.pinned_by = [ME.uid, ANN.uid]
+    cache.pin(LARGE_KEY, ME.uid)
+    with open(copy / "sub/large") as file:
+        reader = subprocess.Popen("cat", stdin=subprocess.PIPE, stderr=file)
+
+    with reader:
+        (after,) = survey(cache, caller=ANN, per_file=per_file)
+
+    assert (after.path, after.users) == (b"/nfs/set/sub/large", before.users)
+    assert [user.user for user in after.users] == [ANN.name]
+
+
+@pytest.mark.parametrize(
+    ("uid", "name", "is_same"),
+    [
+        (ANN.uid, ANN.name, True),
+        (ANN.uid + 1, "unknown-on-this-node", True),
+        (ANN.uid + 1, ANN.name, False),
+        (ME.uid, ANN.name, False),
+        (ME.uid, "unknown-on-this-node", False),
+    ],
+)
+def test_a_node_serves_a_caller_only_if_name_and_uid_agree(open_cache, uid, name, is_same):
+    cache = open_cache()
+    store(cache, b"/nfs/file", b"1", ANN)
+
+    assert is_same_user(cache, uid, name) == is_same
