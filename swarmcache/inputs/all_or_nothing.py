@@ -61,7 +61,7 @@ def find_obstacle(connections: Connections, members: list[bytes]) -> tuple[str, 
     if needed_bytes > room_bytes:
         obstacle = (
             f"its files need {rounded_size(needed_bytes)}, but at most {rounded_size(room_bytes)}"
-            " can be freed: omit --all-or-nothing, or raise cache.max_usage"
+            " can be freed: omit --all-or-nothing"
         )
         return obstacle, ReasonCode.NO_SPACE
     return "", ""

@@ -169,8 +169,12 @@ class ExtractionBuild:
         self._record.stored_bytes += self._reserved.size_bytes
         self._record.inodes += self._reserved.inodes
         self._reserved.spend(self._reserved.size_bytes, self._reserved.inodes)
-        with self._directory.gate.visit():
-            more = ReservedRoom(self._directory, self._record, size_bytes, inodes, may_evict=True)
+        disk, record = self._directory, self._record
+        taken_bytes = demand_for(record, record.stored_bytes, record.inodes).size_bytes
+        with disk.gate.visit():
+            more = ReservedRoom(
+                disk, record, size_bytes, inodes, may_evict=True, taken_bytes=taken_bytes
+            )
         self._reserved.close()
         self._reserved = more
 

@@ -325,7 +325,7 @@ class DiskSet:
         for directory in self.all:
             directory.store.hooks = self.hooks
             if self._several:
-                directory.account.where = f"on the disk of {directory.path}"
+                directory.account.is_one_of_several = True
         self.trees.holds.set_disks([disk.registry for disk in self.all])
         self.roots = tuple(os.fsencode(disk.path) + b"/" for disk in self.all)
 

@@ -23,6 +23,7 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.single_files import link_download
 from swarmcache.engine.layout.manifest_files import SUFFIX, encode_header, encode_manifest
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.refusals import Limit, Refused
 from swarmcache.engine.store.downloads.file_batch import FileBatch
 from swarmcache.engine.store.downloads.partial import (
     HOLE_MIN_BYTES,
@@ -31,7 +32,6 @@ from swarmcache.engine.store.downloads.partial import (
     journal_size_bytes,
 )
 from swarmcache.engine.store.downloads.partial_files import JOURNAL_SUFFIX, commit
-from swarmcache.engine.store.eviction import refusals
 from swarmcache.engine.store.eviction.evictor import Estimates, Evictor
 from swarmcache.engine.store.eviction.victims import Search
 from swarmcache.engine.store.index.rows import Replica, Trust
@@ -58,7 +58,6 @@ from swarmcache.system.files.disk_calls import (
 )
 from swarmcache.system.files.sparse import SparseWriter
 from swarmcache.values.ids import VersionId
-from swarmcache.values.units import rounded_size
 
 log = logging.getLogger(__name__)
 
@@ -152,22 +151,15 @@ class PartialStore:
                 self._free_space(wanted, refusal)
                 return attempt()
             except NoSpace as reason:
-                reserved_bytes = self.account.reserved_bytes()
                 for earmark in taken:
                     earmark.restore()
                 if reason.reason_code == ReasonCode.USER_LIMIT:
                     raise
                 if wanted.user:
                     self._store.hooks.refused_s[wanted.user] = time.monotonic()
-
-                # Combine the first refusal with the reason why eviction did not help.
-                if refusal.reason_code == ReasonCode.USER_LIMIT:
-                    refusal = NoSpace(f"not enough free space: {os.fsdecode(wanted.version.path)}")
-                size = rounded_size(reserved_bytes)
-                fetched = f"{size} are reserved for files that are being fetched, "
-                why = f"{fetched if reserved_bytes else ''}{reason.problem}"
-                remedy = reason.remedy or refusal.remedy
-                raise NoSpace(f"{refusal.problem}: {why}", remedy=remedy) from reason
+                if isinstance(reason, Refused) and refusal.__cause__ is not None:  # ENOSPC
+                    raise Refused(replace(reason.refusal, limit=Limit.DISK)) from reason
+                raise
             finally:
                 self.account.evicting_for = None
 
@@ -438,19 +430,15 @@ class PartialStore:
         if (over_bytes := account.over_user_limit(demand)) <= 0:
             return
         if demand.charged_bytes > (account.user_max_bytes(demand.user) or 0):
-            raise account.user_limit_error(demand, over_bytes, "it is larger than that limit")
+            raise Refused(account.refusal_at_user_limit(demand))
         outdated = self._store.other_versions(demand.version)
         if (missing_bytes := account.missing_bytes(demand)[0] - over_bytes) > 0:
             rest = replace(demand, size_bytes=demand.size_bytes - over_bytes)
             spare_bytes = estimates.spare_bytes() + estimates.outdated_bytes(outdated)
             if missing_bytes > spare_bytes + estimates.yielded_bytes(rest):  # so evict none in vain
                 search = Search(self._registry, measure=account.missing_bytes(demand)[1])
-                kept = search.kept(demand.user, evictor.last_look)
-                raise refusals.refusal(kept, evictor.why_young())
-        try:
-            evictor.lower_charge(demand, over_bytes, outdated)
-        except NoSpace as error:
-            raise account.user_limit_error(demand, over_bytes, str(error)) from error
+                raise Refused(evictor.refusal(demand, search))
+        evictor.lower_charge(demand, over_bytes, outdated)
 
     def _free_space(self, demand: Demand, refusal: NoSpace) -> None:
         """Evict until the limits allow ``demand``. Raises NoSpace with the reason."""

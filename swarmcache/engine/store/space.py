@@ -22,17 +22,17 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.object_files import INODES_PER_COPY
 from swarmcache.engine.logic.eviction import Shares
+from swarmcache.engine.logic.refusals import Limit, Reader, Refusal, Refused
 from swarmcache.engine.store.index.cache_index import CacheIndex
-from swarmcache.errors import NoSpace, ReasonCode
+from swarmcache.errors import NoSpace
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.values.ids import VersionId
-from swarmcache.values.units import rounded_size
 
 # Headroom under both limits for scratch files and the index's write-ahead log, which grows a little
 # beyond LOG_SIZE_MAX_BYTES between checkpoints (measured: 4.8 MiB).
@@ -111,6 +111,7 @@ class Demand:
 
     ``user``: the name of the requester, or empty. ``exempt_bytes``: the part that is not charged to
     that user. ``is_awaited``: a client waits for it, so it may take the room of open downloads.
+    ``taken_bytes``: the room that the same copy has got before, if it grows.
     """
 
     version: FileVersion
@@ -120,6 +121,7 @@ class Demand:
     user: str = ""
     exempt_bytes: int = 0
     is_awaited: bool = True
+    taken_bytes: int = 0
 
     @property
     def charged_bytes(self) -> int:
@@ -180,7 +182,8 @@ class SpaceAccount:
         self._fd = directory_fd
         self._index = index
         self.limits = limits
-        self.where = "on this node"  # for messages; it names the disk if the node has several
+        self.is_one_of_several = False  # the node has further cache disks
+        self.is_for_job = False  # the daemon is a job's own
         # Also keeps two reservations from counting on the same free space.
         self.lock = threading.RLock()
         self.open_paths: Callable[[], list[bytes]] = list  # the sources of the open partial files
@@ -221,6 +224,15 @@ class SpaceAccount:
         # No lock, because ``begin`` holds it during a possibly slow fallocate.
         batches_bytes = sum(left_bytes for left_bytes, _ in list(self.batches.values()))
         return sum(list(self.partials.values())) + batches_bytes
+
+    def reserved_for(self, user: str) -> int:
+        """The part of ``reserved_bytes`` that is charged to a user."""
+        return sum(size_bytes for name, _, size_bytes in self._reservations() if name == user)
+
+    def _reservations(self) -> list[tuple[str, int, int]]:
+        """The user, the number of copies and the bytes of each reservation."""
+        rows = [(user, 1, self.partials.get(v, 0)) for v, user in list(self.requesters.items())]
+        return rows + [(it.user, count, size) for it, (size, count) in list(self.batches.items())]
 
     def usage_max_bytes(self) -> int:
         """``max_usage`` for this disk. Raises LocalError if the disk fails."""
@@ -326,67 +338,80 @@ class SpaceAccount:
 
     def check(self, demand: Demand) -> None:
         """Raise NoSpace if the limits do not allow ``demand``. Needs the lock."""
-        shown = os.fsdecode(demand.version.path)
-        if (over_bytes := self.over_user_limit(demand)) > 0:
-            raise self.user_limit_error(demand, over_bytes)
+        if self.over_user_limit(demand) > 0:
+            raise Refused(self.refusal_at_user_limit(demand))
+        if demand.size_bytes > max(0, min(self._rooms_bytes(demand.version))):
+            raise Refused(self.refusal_of_bytes(demand))
+        if demand.files and min(self._rooms_inodes(demand)) < 0:
+            raise Refused(self.refusal_of_inodes(demand))
 
-        allowed, free = self._rooms_bytes(demand.version)
-        if demand.size_bytes > max(0, min(allowed, free)):
-            count, cached_bytes = self._replicas()
-            removal_helps = count > 0 and demand.size_bytes <= min(
-                allowed + cached_bytes + count * OVERHEAD_BYTES, free + cached_bytes
-            )
-            limit, remedy = self._tighter(allowed, free, demand.size_bytes, removal_helps)
-            raise NoSpace(
-                f"not enough free space: {shown} needs {rounded_size(demand.size_bytes)}, but"
-                f" {limit} leaves {rounded_size(max(0, min(allowed, free)))} {self.where}"
-                f" ({self._sum_text(allowed, free)})",
-                remedy=remedy,
-            )
-        allowed, free = self._rooms_inodes(demand) if demand.files else (0, 0)
-        if min(allowed, free) < 0:
-            limit, remedy = self._tighter(allowed, free, demand.size_bytes, self._replicas()[0] > 0)
-            raise NoSpace(
-                f"not enough free inodes: {shown} needs {-min(allowed, free)} more than"
-                f" {limit} leaves {self.where}",
-                remedy=remedy,
-            )
+    def refusal_at_user_limit(self, demand: Demand) -> Refusal:
+        """The refusal of a demand that ``over_user_limit`` does not allow. Raises LocalError."""
+        max_bytes = self.user_max_bytes(demand.user) or 0
+        if demand.charged_bytes + demand.taken_bytes > max_bytes:
+            return self._refusal(demand, Limit.PER_USER, max_bytes, is_too_large=True)
+        left_bytes = demand.size_bytes - self.over_user_limit(demand)
+        return self._refusal(demand, Limit.PER_USER, left_bytes + demand.taken_bytes)
 
-    def _sum_text(self, allowed_bytes: int, free_bytes: int) -> str:
-        """Explain, for an error message, how the room under the tighter limit is computed."""
-        disk = os.fstatvfs(self._fd)
-        capacity_bytes = disk.f_blocks * disk.f_frsize
-        if allowed_bytes < free_bytes:
-            whole_bytes = self.limits.max_usage(capacity_bytes)
-            whole, rest_bytes, use = "", whole_bytes - allowed_bytes, "cached or reserved"
-        else:
-            whole_bytes = disk.f_bavail * disk.f_frsize
-            whole, rest_bytes, use = " free", whole_bytes - free_bytes, "kept free or reserved"
-        headroom = f"{rounded_size(UNCOUNTED_MAX_BYTES)} of headroom"
-        text = f"{rounded_size(whole_bytes)}{whole}, less {headroom}"
-        rest_bytes -= UNCOUNTED_MAX_BYTES
-        return (
-            f"{text} and {rounded_size(rest_bytes)} {use}" if rest_bytes > OVERHEAD_BYTES else text
+    def refusal_of_bytes(self, demand: Demand) -> Refusal:
+        """The refusal of a demand for which the disk lacks bytes. Raises LocalError."""
+        with self.lock, disk_errors("query free space"):
+            allowed, free = self._rooms_bytes(demand.version)
+            count, used_bytes = self._replicas()
+            count, used_bytes = self._count_with(count), used_bytes + self.reserved_bytes()
+
+        allowed_if_empty = allowed + Measure.CHARGED_BYTES.of(used_bytes, count)
+        free_if_empty = free + used_bytes
+        whole_bytes = demand.size_bytes + demand.taken_bytes
+        if whole_bytes <= min(allowed_if_empty, free_if_empty):
+            left_bytes = min(allowed, free) + demand.taken_bytes
+            return self._refusal(demand, self._tighter(allowed, free), left_bytes)
+
+        limit = self._tighter(allowed_if_empty, free_if_empty)
+        room_bytes = min(allowed_if_empty, free_if_empty)
+        disk_room_bytes = free_if_empty + self.limits.min_free(self._capacity_bytes())
+        if whole_bytes > disk_room_bytes:  # so no setting helps
+            limit, room_bytes = Limit.DISK, disk_room_bytes
+        return self._refusal(demand, limit, room_bytes, is_too_large=True)
+
+    def refusal_of_inodes(self, demand: Demand) -> Refusal:
+        """The refusal of a demand for which the disk lacks inodes. Raises LocalError."""
+        with self.lock, disk_errors("query free inodes"):
+            allowed, free = self._rooms_inodes(demand)
+            used = self._count_with(self._replicas()[0]) * INODES_PER_COPY
+        missing = max(1, -min(allowed, free))
+        limit = self._tighter(allowed, free)
+        refusal = self._refusal(demand, limit, 0, is_too_large=missing > used)
+        return replace(refusal, missing_inodes=missing)
+
+    def _refusal(
+        self, demand: Demand, limit: Limit, room_bytes: int, *, is_too_large: bool = False
+    ) -> Refusal:
+        return Refusal(
+            os.fsdecode(demand.version.path),
+            demand.size_bytes + demand.taken_bytes,
+            limit,
+            max(0, room_bytes),
+            self._reader(demand.user),
+            is_too_large,
+            is_growing=demand.taken_bytes > 0,
+            has_several_disks=self.is_one_of_several,
         )
 
-    def _tighter(
-        self, allowed: int, free: int, size_bytes: int, removal_helps: bool
-    ) -> tuple[str, str]:
-        """The name of the tighter limit, and what helps a file of this size against it."""
+    def _reader(self, user: str) -> Reader:
+        if self.is_for_job:
+            return Reader.JOB
+        is_admin = os.geteuid() != 0 or user in ("", self.limits.users.unlimited)
+        return Reader.ADMIN if is_admin else Reader.USER
+
+    def _tighter(self, allowed: int, free: int) -> Limit:
+        """The limit that leaves less, given what ``max_usage`` and ``min_free`` leave."""
         capacity_bytes = self._capacity_bytes()
-        remove = "remove copies with 'swarmcache rm', or " if removal_helps else ""
-        larger_disk = "put the cache on a larger disk (--cache-dir)"
         if allowed < free and self.limits.max_usage(capacity_bytes) < capacity_bytes:
-            limit, remedy = (
-                "cache.max_usage",
-                "raise cache.max_usage ($SWARMCACHE_CACHE__MAX_USAGE)",
-            )
-        elif allowed >= free and self.limits.min_free(capacity_bytes):
-            limit = "cache.min_free"
-            remedy = "free disk space, or lower cache.min_free ($SWARMCACHE_CACHE__MIN_FREE)"
-        else:
-            limit, remedy = "the disk", larger_disk
-        return limit, larger_disk if size_bytes > capacity_bytes else remove + remedy
+            return Limit.MAX_USAGE
+        if allowed >= free and self.limits.min_free(capacity_bytes):
+            return Limit.MIN_FREE
+        return Limit.DISK
 
     def missing_bytes(self, demand: Demand) -> tuple[int, Measure]:
         """The shortfall under the tighter limit."""
@@ -404,9 +429,7 @@ class SpaceAccount:
 
     def charges(self, measure: Measure = Measure.CHARGED_BYTES) -> Counter[str]:
         """What each user's copies and reservations amount to."""
-        rows = [*self._index.usage(), *self.directory_usage()]
-        rows += [(user, 1, self.partials.get(v, 0)) for v, user in list(self.requesters.items())]
-        rows += [(batch.user, count, size) for batch, (size, count) in list(self.batches.items())]
+        rows = [*self._index.usage(), *self.directory_usage(), *self._reservations()]
         charges: Counter[str] = Counter()
         for user, count, size_bytes in rows:
             if user:
@@ -457,17 +480,6 @@ class SpaceAccount:
         listed = self.listed_replicas()
         charges = self._index.charges_of(user) if listed else []
         return {version_id: size for version_id, size in charges if version_id in listed}
-
-    def user_limit_error(self, demand: Demand, over_bytes: int, why: str = "") -> NoSpace:
-        """The refusal of a demand that ``over_user_limit`` does not allow."""
-        return NoSpace(
-            f"{os.fsdecode(demand.version.path)} would put user {demand.user}"
-            f" {rounded_size(over_bytes)} above cache.max_usage_per_user"
-            f" ({rounded_size(self.user_max_bytes(demand.user) or 0)}) {self.where}"
-            + (f": {why}" if why else ""),
-            remedy="remove copies with 'swarmcache rm', or have the limit raised",
-            reason_code=ReasonCode.USER_LIMIT,
-        )
 
     def unallocated_now(self, version_id: VersionId) -> int:
         """How much of the free space a partial file may still take. Raises OSError."""

@@ -26,14 +26,15 @@ from swarmcache.engine.daemon.sources.mounts import misplaced_cache
 from swarmcache.engine.layout.user_tree import acl_for
 from swarmcache.engine.store.cache_root import check_places, open_cache_root
 from swarmcache.engine.store.index.rows import Trust
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.status import Document
-from swarmcache.errors import CacheDirUnusable, LocalError
+from swarmcache.errors import CacheDirUnusable, LocalError, ReasonCode
 from swarmcache.system.confined import status_within
 from swarmcache.system.files.attributes import ACL_NAME
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, reserve
 from swarmcache.system.files.in_use import UseCheck
 from swarmcache.system.files.own_directory import check_ours
-from swarmcache.tools.doctor.findings import Finding, Found, Note, error_finding, name_list
+from swarmcache.tools.doctor.findings import Caution, Finding, Found, Note, error_finding, name_list
 from swarmcache.tools.doctor.tree_walk import walk
 from swarmcache.values.locations import KILLED_PREFIX, RESULTS_DIRECTORY
 from swarmcache.values.units import rounded_size
@@ -51,7 +52,9 @@ def check_directories(config: Config, status: Document | None, daemon_uid: int |
         roots = [each["path"] for each in status["node"]["directories"] if not each["lost"]]
         if shortage := status["node"].get("shortage"):
             what = "; ".join(filter(None, [shortage["problem"], shortage["users"]]))
-            yield Finding(what, ", ".join(roots), shortage["remedy"])
+            # A limit for users that stops one of them does what it was set for.
+            kind = Finding if ReasonCode.NO_SPACE in shortage["fallbacks"] else Caution
+            yield kind(what, ", ".join(roots), shortage["remedy"])
     elif len(roots) > 1:
         try:
             check_places(config.cache.dirs)
@@ -190,10 +193,14 @@ class _Directory:
         free_bytes = disk.f_bavail * disk.f_frsize
         min_free_bytes = self._config.cache.min_free.resolve_bytes(capacity_bytes)
         max_usage_bytes = self._config.cache.max_usage.resolve_bytes(capacity_bytes)
+        limit_bytes = min(max_usage_bytes, free_bytes + self._used_bytes - min_free_bytes)
+        room_bytes = max(0, limit_bytes - UNCOUNTED_MAX_BYTES)
         shown = (
             f"{rounded_size(free_bytes)} free of {rounded_size(capacity_bytes)}, the cache takes"
             f" {rounded_size(self._used_bytes)}, cache.min_free is {rounded_size(min_free_bytes)},"
-            f" cache.max_usage {rounded_size(max_usage_bytes)}"
+            f" cache.max_usage {rounded_size(max_usage_bytes)}; less"
+            f" {rounded_size(UNCOUNTED_MAX_BYTES)} of headroom, that leaves"
+            f" {rounded_size(room_bytes)} for all copies"
         )
         if free_bytes + self._used_bytes < min_free_bytes:
             yield Finding(

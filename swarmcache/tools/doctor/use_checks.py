@@ -27,7 +27,7 @@ FALLBACKS = {
         "on the head, 'swarmcache status' names who has it, and 'swarmcache forget' removes copies;"
         " if one user's jobs keep others out, set cache.max_usage_per_user",
     ),
-    ReasonCode.USER_LIMIT: ("at the limit of their user", "raise cache.max_usage_per_user"),
+    ReasonCode.USER_LIMIT: ("at the limit of their user", shortages.USER_LIMIT_REMEDY),
     ReasonCode.DISK_FAILED: ("since a cache disk failed or hung", "check the kernel log there"),
     ReasonCode.TIMEOUT: (
         "since their own timeout expired",

@@ -43,6 +43,9 @@ listen = {daemon_listen}
 
 [cache]
 {cache_dir}
+# A job keeps its copies until it ends, so one user can fill a node's cache and lock others out.
+# This leaves them half of it: a percentage is of the disk, of which the cache takes up to 50%.
+# max_usage_per_user = "25%"
 
 # To give a file server a limit of its own, name its mount source as findmnt shows it:
 # [file_servers."nfs01:/export"]

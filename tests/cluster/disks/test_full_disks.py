@@ -166,7 +166,7 @@ def test_jobs_that_oversubscribe_the_disk_all_get_a_path_within_the_limits(
             ):
                 answers = list(threads.map(lambda source: get(node, source), wave))
                 assert_nothing_left_over(node)
-            kept = "B are reserved for files that are being fetched", "B were used within"
+            kept = "B are being fetched", "B are young"
             for is_cached, said in answers:
                 assert is_cached or any(reason in said for reason in kept)
             count = sum(is_cached for is_cached, _ in answers)

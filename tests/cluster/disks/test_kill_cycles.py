@@ -95,7 +95,7 @@ class Workload:
 
     def check_answer(self, path: Path, answer: Answer) -> None:
         """Read the returned path, as a job would."""
-        if "cache.max_usage leaves" in answer.reason:
+        if "not enough free space" in answer.reason:
             self.refused += 1  # pinned files and downloads take all the space
             return
         try:

@@ -408,7 +408,7 @@ def test_the_cache_can_fill_its_disk_and_evicts_nothing_that_the_job_was_given(s
         f"swarmcache run swarmcache get {files[0]}", SWARMCACHE_CACHE__MAX_USAGE="20%"
     )
     assert limited.stdout == f"{files[0]}\n"
-    assert "raise cache.max_usage" in limited.stderr
+    assert "raise $SWARMCACHE_CACHE__MAX_USAGE" in limited.stderr
 
 
 def test_a_kept_cache_gives_up_the_copies_of_earlier_jobs_only(site):

@@ -296,7 +296,8 @@ def test_an_archive_beyond_the_room_or_the_limit_is_refused(node, tmp_path):
     limited = node.run("get", "--extract", "--extract-limit=2MiB", archive)
 
     assert [(each.returncode, each.stdout) for each in (no_room, limited)] == [(1, b"")] * 2
-    assert b"cache.max_usage" in no_room.stderr
+    assert b"or more, but cache.max_usage leaves" in no_room.stderr
+    assert len(no_room.stderr.replace(os.fsencode(archive), b"")) < 200
     assert b"more than 2.0 MiB: raise the limit with --extract-limit" in limited.stderr
     assert unpacked(node, archive) == []
 

@@ -179,11 +179,11 @@ def test_a_refusal_and_doctor_tell_whose_jobs_have_the_room(node, top):
     try:
         anns.get([shared])
         _, (own,) = anns.get([more])
-        assert "cached 10.0 MiB are claimed by running jobs, 1.0 MiB are pinned" in own
+        assert "but 10.0 MiB are claimed by running jobs: " in own
         assert "iter_files" in own and "max_usage_per_user" not in advice()
 
         _, (others,) = bens.get([more])
-        assert "cached 10.0 MiB are claimed by running jobs" in others
+        assert "but 10.0 MiB are claimed by running jobs: try again later" in others
         assert "iter_files" not in others
         wait_for(lambda: f"{ANN} keeps 10.0 MiB" in advice(), True)
         assert "max_usage_per_user" in advice()

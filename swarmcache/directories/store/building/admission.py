@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.records.record import CachedDirectory, Record, copies_for
@@ -45,20 +46,28 @@ def demand_for(record: Record, size_bytes: int, inodes: int) -> Demand:
     """
     copies = copies_for(inodes)
     total_bytes = size_bytes + copies * OVERHEAD_BYTES
-    return Demand(FileVersion(record.root, 0, 0), total_bytes, inodes, copies, record.user.name)
+    shown = record.source or record.root  # the root of an unpacked archive tells its user nothing
+    return Demand(FileVersion(shown, 0, 0), total_bytes, inodes, copies, record.user.name)
 
 
 class ReservedRoom:
     """The space reserved for one build, which shrinks as the build writes. Thread-safe."""
 
     def __init__(
-        self, directory: Disk, record: Record, size_bytes: int, inodes: int, *, may_evict: bool
+        self,
+        directory: Disk,
+        record: Record,
+        size_bytes: int,
+        inodes: int,
+        *,
+        may_evict: bool,
+        taken_bytes: int = 0,
     ) -> None:
-        """Reserve the bytes and inodes on the disk of ``directory``.
+        """Reserve the bytes and inodes on the disk of ``directory``, besides ``taken_bytes``.
 
         Raises NoSpace, having evicted nothing if eviction cannot make enough room.
         """
-        demand = demand_for(record, size_bytes, inodes)
+        demand = replace(demand_for(record, size_bytes, inodes), taken_bytes=taken_bytes)
         self._partials = directory.partials
         self._reservation = directory.downloads.reserve(
             demand, {NO_VERSION: size_bytes}, may_evict=may_evict

@@ -34,6 +34,7 @@ REASONS = (ReasonCode.NO_SPACE, ReasonCode.USER_LIMIT)
 LOG_INTERVAL_S = 600.0
 POLL_S = 2.0
 USERS_NAMED_MAX = 3
+USER_LIMIT_REMEDY = "the limit works; raise cache.max_usage_per_user only if users need more"
 _REMEDIES = {
     Use.PINNED: "remove pins with swarmcache unpin --all-users PATH",
     Use.YOUNG: "lower cache.min_age or cache.min_age_above_share",
@@ -100,7 +101,7 @@ def explain(counts: Mapping[str, int], room: Room) -> Shortage:
     totals, causes, remedies = by_reason(room.usage), [], []
     if count := counts.get(ReasonCode.NO_SPACE):
         causes.append(f"{count} for lack of room")
-        if _one_user_keeps_others_out(room):
+        if ReasonCode.USER_LIMIT not in counts and _one_user_keeps_others_out(room):
             remedies.append("limit what one user's jobs keep with cache.max_usage_per_user")
         remedies += [_REMEDIES[use] for use, _ in kept(totals)[:1] if use in _REMEDIES]
         if room.min_free_binds:
@@ -109,7 +110,6 @@ def explain(counts: Mapping[str, int], room: Room) -> Shortage:
             remedies.append("raise cache.max_usage")
     if count := counts.get(ReasonCode.USER_LIMIT):
         causes.append(f"{count} at the limit of a user")
-        remedies.append("raise cache.max_usage_per_user")
 
     sizes = Counter({user: kept_bytes(usage) for user, usage in by_user(room.usage).items()})
     users = (+sizes).most_common(USERS_NAMED_MAX)
@@ -122,7 +122,7 @@ def explain(counts: Mapping[str, int], room: Room) -> Shortage:
         ),
         "users": ", ".join(f"{user} keeps {rounded_size(size)}" for user, size in users)
         or "no user keeps any",
-        "remedy": ", or ".join(remedies),
+        "remedy": ", or ".join(remedies) or USER_LIMIT_REMEDY,
     }
 
 

@@ -27,11 +27,15 @@ REUSE_FACTOR = 100
 
 
 class Question(NamedTuple):
-    """The arguments of ``Stays``, and the copies that were found in use."""
+    """The arguments of ``Stays``, and the copies that were found in use.
+
+    ``owner``: the name of the user whose directories count; empty for all.
+    """
 
     newest_s: float
     waiver: Waiver
     in_use: Set[CopyId]
+    owner: str = ""
 
 
 class KeptDirectories(NamedTuple):
@@ -76,12 +80,14 @@ def _state_of(disk: Registry, question: Question) -> object:
         disk.claims.revision,
         disk.charges.usage(),
         question.waiver,
+        question.owner,
     )
 
 
 def _add_up(disk: Registry, question: Question) -> KeptDirectories:
     """Each byte counts once, under the highest reason among the copies that have it."""
-    copies = {cached.directory_id: cached for cached in disk.all()}
+    owned = (it for it in disk.all() if question.owner in ("", it.record.user.name))
+    copies = {cached.directory_id: cached for cached in owned}
     stays = Stays(disk, question.newest_s, question.waiver).why(copies, question.in_use)
     ranks: dict[CopyId, float] = {key: stay.reason for key, stay in stays.items()}
     records = [cached.record for cached in copies.values()]

@@ -27,8 +27,8 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import Reason, Stays, Waiver, no_waiver
 from swarmcache.directories.views.daemon.view import tops_of_views
 from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
+from swarmcache.engine.logic.refusals import Kept
 from swarmcache.engine.store.eviction.kept_directories import LastLook, Question, moved_bytes
-from swarmcache.engine.store.eviction.refusals import Kept
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.engine.store.space import Measure
@@ -84,9 +84,9 @@ class _Queue:
 class Shortage(NoSpace):
     """A search has found too few victims. To say why takes a look at all copies, so that waits."""
 
-    def __init__(self, search: Search, shares: Shares) -> None:
+    def __init__(self, search: Search) -> None:
         super().__init__("eviction cannot free enough")
-        self.search, self.shares = search, shares
+        self.search = search
 
 
 class Search:
@@ -117,7 +117,7 @@ class Search:
         self.newest_s = store.newest_evictable_s() if newest_s is None else newest_s
         # The cutoff for young copies that may go for a user's share or limit.
         self.idle_s = max(self.newest_s, now_s - store.partials.account.limits.users.min_age_s)
-        self._measure = measure
+        self.measure = measure
         self._count_elsewhere = store.hooks.count_elsewhere
         self._in_use: set[CopyId] = set()  # the copies that this search has found in use
 
@@ -145,28 +145,28 @@ class Search:
 
             victims = self._unused(queues, choose, skip)
         if not victims:
-            raise Shortage(self, shares)
+            raise Shortage(self)
         return victims
 
     def _beyond_old(self, wanted: int, others: Iterator[Candidate]) -> int:
         """What the old replicas and the ``others`` cannot free. Reads only as many as it takes."""
         page = next(self._index.eviction_pages(self.newest_s), [])
-        in_page = self._measure.of(sum(size_bytes for _, _, size_bytes in page), len(page))
+        in_page = self.measure.of(sum(size_bytes for _, _, size_bytes in page), len(page))
         missing = wanted - in_page
         while missing > 0 and (other := next(others, None)):
             missing -= other.freed_bytes
         if missing > 0 and page:
-            missing -= self._measure.of(*self._index.kept(self.newest_s)[2:]) - in_page
+            missing -= self.measure.of(*self._index.kept(self.newest_s)[2:]) - in_page
         return missing
 
     def for_limit(self, wanted: int, user: str, skip: Collection[CopyId] = ()) -> list[Candidate]:
-        """Copies that lower a user's charge by ``wanted``. Raises NoSpace."""
+        """Copies that lower a user's charge by ``wanted``. Raises Shortage."""
         exempt = self._store.partials.account.exempt_replicas(user)
 
         def without_exempt(copy: Candidate) -> Candidate:
             held = self._directories.replicas_of(DirectoryId(copy.copy_id))
             sizes_bytes = [exempt[key] for key in held if key in exempt]
-            exempt_amount = self._measure.of(sum(sizes_bytes), len(sizes_bytes))
+            exempt_amount = self.measure.of(sum(sizes_bytes), len(sizes_bytes))
             return replace(copy, freed_bytes=max(0, copy.freed_bytes - exempt_amount))
 
         copies = map(without_exempt, self._of_user(user, lambda _: True))
@@ -177,60 +177,82 @@ class Search:
 
         victims = self._unused([queue], choose, skip)
         if not victims:
-            raise NoSpace("too many of these copies are pinned, claimed, in use or just used")
+            raise Shortage(self)
         return victims
 
-    def kept(self, user: str, last_look: LastLook) -> Kept:
+    def kept(self, user: str, last_look: LastLook, *, only_own: bool = False) -> Kept:
         """The node's usage as far as a refusal needs it, at a cost that no claim adds to.
 
         Each byte counts once, under the highest reason among the copies that have it.
+        ``only_own``: count only what the user is charged for, with the ages of the user's limit.
         """
-        young_bytes, pinned_bytes, old_bytes, old_count = self._index.kept(self.newest_s)
-        claimed_bytes = self._index.totals()[1] - young_bytes - pinned_bytes - old_bytes
-        sizes = Counter({Use.YOUNG: young_bytes, Use.PINNED: pinned_bytes})
-        sizes[Use.CLAIMED] = claimed_bytes
+        owner, newest_s = (user, self.idle_s) if only_own else ("", self.newest_s)
+        sizes, old_count = self._in_index(owner, newest_s)
         asker = self._store.hooks.asker(user) if user else None
         own_keys = self._disk.claims.keys_of(asker.job) if asker else set()
         own_claimed_bytes = self._disk.claims.marks.marked_bytes(user, own_keys)
 
-        directories = last_look.at(self._disk, Question(self.newest_s, self.waiver, self._in_use))
+        directories = last_look.at(self._disk, Question(newest_s, self.waiver, self._in_use, owner))
         sizes.update(directories.sizes)
         own_claimed_bytes += directories.claimed_bytes[asker.job] if asker else 0
 
         # The other old replicas stay if they were found open, or for a hold.
-        others = self._in_use.union(self.old_held(old_count, but=directories.replicas))
+        held = self.old_held(old_count, but=directories.replicas, newest_s=newest_s)
+        others = self._in_use.union(held if not owner else self._charged_to(owner, held))
         reasons = {
             key: Reason.HELD if key in self._store.hooks.holders else Reason.IN_USE
             for key in others
             if key not in directories.replicas
         }
-        sizes.update(moved_bytes(self._index, reasons, self.newest_s))
-        return Kept(sizes + self._beside_copies(), own_claimed_bytes)
+        sizes.update(moved_bytes(self._index, reasons, newest_s))
+        return Kept(sizes + self._beside_copies(owner), own_claimed_bytes)
 
-    def _beside_copies(self) -> Counter[Use]:
-        """The trees of jobs and, if the disk itself is too full, the loose files."""
+    def _in_index(self, owner: str, newest_s: float) -> tuple[Counter[Use], int]:
+        """The bytes that the index keeps of one user or of all, and the number of old replicas."""
+        young_bytes, pinned_bytes, old_bytes, old_count = self._index.kept(newest_s, owner)
+        all_bytes = self._index.totals()[1]
+        if owner:
+            all_bytes = sum(size for name, _, size in self._index.usage() if name == owner)
+        claimed_bytes = all_bytes - young_bytes - pinned_bytes - old_bytes
+
+        if owner:
+            pinned_bytes -= sum(self._store.partials.account.exempt_replicas(owner).values())
+        sizes = {Use.YOUNG: young_bytes, Use.PINNED: pinned_bytes, Use.CLAIMED: claimed_bytes}
+        return Counter(sizes), old_count
+
+    def _charged_to(self, user: str, version_ids: Iterable[VersionId]) -> Iterator[VersionId]:
+        for batch in batches(version_ids, FILES_MAX):
+            yield from (key for key, users in self._index.charged(batch).items() if user in users)
+
+    def _beside_copies(self, owner: str) -> Counter[Use]:
+        """The downloads, the trees of jobs and, if the disk itself is too full, the loose files."""
         trees = self._store.views.usage() if self._store.views else []
-        sizes = Counter({Use.JOB_TREES: sum(size_bytes for _, _, size_bytes in trees)})
-        if self._measure is Measure.DISK_BYTES:
+        sizes = Counter({Use.JOB_TREES: sum(row[2] for row in trees if owner in ("", row[0]))})
+        account = self._store.partials.account
+        sizes[Use.UNFINISHED] = account.reserved_for(owner) if owner else account.reserved_bytes()
+        if self.measure is Measure.DISK_BYTES:
             loose = by_reason(self._disk.loose)
             sizes.update({use: loose[use] for use in (Use.ADDED, Use.OUTPUTS)})
         return sizes
 
-    def old_held(self, old_count: int, but: Container[CopyId] = ()) -> dict[VersionId, int]:
+    def old_held(
+        self, old_count: int, but: Container[CopyId] = (), newest_s: float | None = None
+    ) -> dict[VersionId, int]:
         """The replicas that only a hold protects, with their bytes on the disk, ``but`` these.
 
         This goes through the holds or through the about ``old_count`` old replicas, whichever are
         fewer. A call holds each file of its list, and each of them may be refused.
         """
         uses = self._store.uses
+        newest_s = self.newest_s if newest_s is None else newest_s
         if old_count < uses.held_count():
-            rows = chain.from_iterable(self._index.eviction_pages(self.newest_s))
+            rows = chain.from_iterable(self._index.eviction_pages(newest_s))
             return {key: size for _, key, size in rows if key not in but and uses.held(key)}
 
         found: dict[VersionId, int] = {}
         held = (key for key in uses.all_held() if key not in but)
         for batch in batches(as_version_ids(held), FILES_MAX):
-            protected = self._index.wanted(batch, self.newest_s)
+            protected = self._index.wanted(batch, newest_s)
             for version_id, replica in self._index.find_all(batch).items():
                 if version_id not in protected:
                     found[version_id] = replica.stored_bytes
@@ -242,8 +264,8 @@ class Search:
         for user in shares.above:
             count, all_bytes, max_bytes = self._index.used_between(user, self.newest_s, self.idle_s)
             cached_dirs = [copy.freed_bytes for copy in self.directories(user) if copy.young]
-            idle = self._measure.of(all_bytes, count) + sum(cached_dirs)
-            largest = max([self._measure.of(max_bytes), *cached_dirs])
+            idle = self.measure.of(all_bytes, count) + sum(cached_dirs)
+            largest = max([self.measure.of(max_bytes), *cached_dirs])
             total += min(idle, shares.excess_bytes(user) + largest)
         return total
 
@@ -329,7 +351,7 @@ class Search:
         """
 
         def candidate(cached: Summary) -> Candidate:
-            freed = self._measure.of(cached.stored_bytes, cached.copies)
+            freed = self.measure.of(cached.stored_bytes, cached.copies)
             copy = self._candidate(cached.directory_id, freed, cached.used_s, (cached.user,))
             return copy if user else replace(copy, last_used_s=max(cached.used_s, cached.aborted_s))
 
@@ -346,7 +368,7 @@ class Search:
         return [
             Candidate(
                 partial.version_id,
-                self._measure.of(partial.reserved_bytes),
+                self.measure.of(partial.reserved_bytes),
                 partial.last_used_s,
                 users=partial.users,
                 unfinished=True,
@@ -408,7 +430,7 @@ class Search:
             if used_s > last_used_s:
                 read_s[version_id] = used_s
             if used_s <= min(newest_s, page_end_s):
-                freed = self._measure.of(stored_bytes)
+                freed = self.measure.of(stored_bytes)
                 here.append(self._candidate(version_id, freed, used_s, users.get(version_id, ())))
         note_use(self._index, read_s)
         return sorted(here, key=lambda candidate: candidate.last_used_s)

@@ -325,20 +325,22 @@ class CacheIndex:
         [(file_count, stored_bytes)] = self._rows("SELECT file_count, stored_bytes FROM total")
         return file_count, stored_bytes
 
-    def kept(self, newest_s: float) -> tuple[int, int, int, int]:
+    def kept(self, newest_s: float, user: str = "") -> tuple[int, int, int, int]:
         """Bytes used after ``newest_s``, bytes pinned, and the bytes and number of the rest.
 
-        Claimed replicas count only if they are pinned. Slow (0.1 s with a million others).
+        Claimed replicas count only if they are pinned. With a ``user``, only those count that are
+        charged to that user. Slow (0.1 s with a million others).
         """
+        rows = "charge WHERE name = ? AND" if user else "replica WHERE"
+        name = [user] if user else []
         [sums] = self.database.slow_rows(
-            "SELECT (SELECT total(stored_bytes) FROM replica"
-            " WHERE last_used_s > ? AND version_id NOT IN (SELECT version_id FROM pin)),"
-            " (SELECT total(stored_bytes) FROM replica"
-            " WHERE version_id IN (SELECT version_id FROM pin)),"
-            " total(stored_bytes), count(*) FROM replica"
-            " WHERE last_used_s BETWEEN 0 AND ? AND version_id NOT IN (SELECT version_id FROM pin)",
-            newest_s,
-            newest_s,
+            f"SELECT (SELECT total(stored_bytes) FROM {rows}"  # noqa: S608 (fixed texts)
+            " last_used_s > ? AND version_id NOT IN (SELECT version_id FROM pin)),"
+            f" (SELECT total(stored_bytes) FROM {rows}"
+            " version_id IN (SELECT version_id FROM pin)),"
+            f" total(stored_bytes), count(*) FROM {rows}"
+            " last_used_s BETWEEN 0 AND ? AND version_id NOT IN (SELECT version_id FROM pin)",
+            *[*name, newest_s, *name, *name, newest_s],
         )
         young_bytes, pinned_bytes, others_bytes, others_count = map(int, sums)
         return young_bytes, pinned_bytes, others_bytes, others_count

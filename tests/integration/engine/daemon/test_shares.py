@@ -131,9 +131,10 @@ def test_doctor_names_the_user_who_is_at_the_limit(cluster, sources) -> None:
     assert refused == str(files[2]) and "cache.max_usage_per_user" in refused.reason
     wait_until(lambda: f"{uid} keeps 8.0" in str(node.status()), 3 * PATIENCE_S, "the usage")
     report = json.loads(node.run("doctor", "--json").stdout)
-    [finding] = [each for each in report["wrong"] if "original paths" in each["what"]]
+    assert "original paths" not in str(report["wrong"])
+    [finding] = [each for each in report["notes"] if "limit of a user" in each["what"]]
     assert f"{uid} keeps 8.0 MiB" in finding["what"]
-    assert finding["do"] == "raise cache.max_usage_per_user"
+    assert finding["do"].startswith("the limit works; raise cache.max_usage_per_user")
 
 
 def test_forget_removes_pinned_copies_only_with_force(cluster, sources) -> None:

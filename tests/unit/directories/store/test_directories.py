@@ -198,16 +198,16 @@ def test_directory_that_cannot_fit_evicts_nothing(open_cache):
     assert useful.exists() and not (useful.parent / "huge").exists()
 
 
-def test_the_figures_of_a_refusal_add_up(open_cache):
+def test_a_refusal_names_the_limit_or_what_keeps_the_room(open_cache):
     cache = open_cache(room_mib=8, min_age_s=3600)
-    with pytest.raises(NoSpace, match=r"leaves 8.0 MiB .*16.0 MiB, less 8.0 MiB of head") as empty:
+    with pytest.raises(NoSpace, match=r"9.0 MiB, but cache\.max_usage leaves 8.0 MiB") as empty:
         store(cache, b"/huge", bytes(9 * MIB))
     assert "swarmcache rm" not in empty.value.remedy
 
     Tree("/tree", {"large": bytes(3 * MIB), "sub/large": b"1" * 2 * MIB}).get(cache)
     Tree("/tree/sub", {"large": b"1" * 2 * MIB}).get(cache)
-    for why in (r"were used within cache.min_age \(3600 s\)", "are held by programs"):
-        with pytest.raises(NoSpace, match=rf"of what is cached 5\.\d MiB {why}: remove copies"):
+    for why in (r"are young \(within cache.min_age\)", "are held by programs"):
+        with pytest.raises(NoSpace, match=rf"but 5\.\d MiB {why}: raise cache\.max_usage$"):
             store(cache, b"/other", bytes(4 * MIB))
         for cached in cache.disks.all[0].registry.all():
             cache.disks.hold(cached.record.directory_id)

@@ -118,7 +118,7 @@ def test_a_refusal_still_names_what_keeps_the_directories(open_cache):
     cache = open_cache(room_mib=8)
     add_kept_copies(cache)
 
-    with pytest.raises(NoSpace, match=r"of what is cached .* claimed"):
+    with pytest.raises(NoSpace, match=r"but .* claimed"):
         store(cache, b"/nfs/large", bytes(8 * MIB - 100_000))
 
 

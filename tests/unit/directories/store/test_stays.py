@@ -125,7 +125,7 @@ def test_a_refusal_examines_no_claimed_file(full, monkeypatch):
         cache.store, "last_used_s", lambda it: examined.append(it) or last_used_s(it)
     )
 
-    with pytest.raises(NoSpace, match=r"of what is cached [^,]* are claimed by running jobs"):
+    with pytest.raises(NoSpace, match=r"but [^,]* are claimed by running jobs"):
         begin(cache)
 
     assert (examined, cache.estimates.spare_bytes()) == ([], 0)

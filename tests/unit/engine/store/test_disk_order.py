@@ -113,6 +113,6 @@ def test_the_refusal_of_a_directory_says_that_its_small_files_need_one_disk(cach
     with pytest.raises(NoSpace) as refusal:
         Tree("/new", dict.fromkeys("abc", DATA)).get(cache)
 
-    assert "small files, here 3.0 MiB, must fit on one disk" in refusal.value.problem
-    assert f"on the disk of {tmp_path}/" in refusal.value.problem
+    assert "/new needs 3.0 MiB for small files" in refusal.value.problem
+    assert refusal.value.problem.endswith("on one disk")
     assert evicted_on(tmp_path) == ""

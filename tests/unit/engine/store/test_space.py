@@ -219,7 +219,7 @@ def test_the_refusal_names_inodes_and_the_limit(own_disk, limit):
         for number in range(100):
             publish(cache, *a_file(9, b"/nfs/%d" % number, number))
 
-    with pytest.raises(NoSpace, match=rf"not enough free inodes: .*cache\.{limit}.*min_age"):
+    with pytest.raises(NoSpace, match=rf"not enough free inodes: .*min_age.*cache\.{limit}"):
         fill_the_cache()
     cache.close()
 

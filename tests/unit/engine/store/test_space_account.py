@@ -176,13 +176,18 @@ def test_without_an_eviction_the_limits_hold_and_an_excess_shows(account):
 
 
 @pytest.mark.parametrize(
-    ("percents", "freed_bytes"), [((30, 100), 3 * MIB), ((0, 50), 3 * MIB + 2 * OVERHEAD_BYTES)]
+    ("percents", "freed_bytes"),
+    [((30, 100), 63 * MIB), ((0, 50), 63 * MIB + 9 * OVERHEAD_BYTES)],
 )
-def test_a_refusal_advises_removing_copies_only_if_that_suffices(account, percents, freed_bytes):
+@pytest.mark.parametrize("taken_bytes", [0, MIB])
+def test_a_request_is_too_large_only_if_an_empty_cache_would_refuse_it(
+    account, percents, freed_bytes, taken_bytes
+):
     account.limits = limits(*percents)
 
     for excess_bytes in (freed_bytes, freed_bytes + 1):
+        more_bytes = account.room_bytes() + excess_bytes - taken_bytes
         with pytest.raises(NoSpace) as refused:
-            account.check(Demand(WANTED, account.room_bytes() + excess_bytes))
+            account.check(Demand(WANTED, more_bytes, taken_bytes=taken_bytes))
 
-        assert ("swarmcache rm" in refused.value.remedy) == (excess_bytes == freed_bytes)
+        assert refused.value.refusal.is_too_large == (excess_bytes > freed_bytes)

@@ -51,9 +51,12 @@ def test_an_iterators_refusals_do_not_examine_each_kept_directory(cache, monkeyp
 def test_the_next_refusal_tells_of_a_pin(cache):
     assert "pinned" not in refusal(cache)
 
-    cache.disks.all[0].registry.all()[0].record.pinned_by = [ME.uid]
+    first, second, _ = cache.disks.all[0].registry.all()
 
-    assert "2.0 MiB are claimed by running jobs, 1.0 MiB are pinned" in refusal(cache)
+    first.record.pinned_by = [ME.uid]
+    assert "2.0 MiB are claimed by running jobs" in refusal(cache)
+    second.record.pinned_by = [ME.uid]
+    assert "2.0 MiB are pinned" in refusal(cache)
 
 
 @pytest.mark.parametrize("end", ["job", "claim", "process"])

@@ -55,7 +55,7 @@ def test_open_held_and_pinned_copies_stay_above_the_share(node: Node) -> None:
 
     with paths[0].open():
         node.get(BEN, 10)
-        with pytest.raises(NoSpace, match="above their share"):
+        with pytest.raises(NoSpace, match=r"iB are (young|held|in use|pinned)"):
             node.get(BEN, 11)
 
     assert node.cached() == [0, 1, 2, 10]
@@ -214,7 +214,7 @@ def test_a_file_above_the_limit_evicts_nothing(node: Node) -> None:
     node.open(20, limit=2)
     node.get(ANN, 0, 1)
 
-    with pytest.raises(NoSpace, match="larger than that limit"):
+    with pytest.raises(NoSpace, match=r"but cache\.max_usage_per_user leaves"):
         node.cache.begin(a_file(3 * FILE_BYTES)[0], CHUNK_BYTES, "ann")
 
     assert node.cached() == [0, 1]
@@ -300,3 +300,21 @@ def test_the_charges_follow_every_change_and_are_added_to_an_older_index(tmp_pat
     with closing(CacheIndex(path)) as index:
         assert not index.database.lost
         check(index)
+
+
+def test_a_refusal_at_the_limit_names_what_keeps_the_users_own_copies(node: Node) -> None:
+    node.open(8, limit=2)
+    node.get(BEN, 10, 11)
+    node.get(ANN, 0, 1)
+    for number in (0, 1):
+        node.cache.pin(file(number)[0].version_id, ANN.uid)
+    for number in (10, 11):
+        node.cache.disks.hold(file(number)[0].version_id)
+
+    with pytest.raises(NoSpace, match="of yours are pinned: remove pins") as anns:
+        node.get(ANN, 2)
+    with pytest.raises(NoSpace, match="of yours are in use") as bens:
+        node.get(BEN, 12)
+
+    assert set(+anns.value.refusal.kept.sizes) == {"pinned"}
+    assert set(+bens.value.refusal.kept.sizes) == {"in_use"}

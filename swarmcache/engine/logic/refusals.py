@@ -1,0 +1,159 @@
+"""Words a refusal for lack of room: one cause, and one remedy that its reader can apply.
+
+The cause is the largest reason for which copies stay. If the request would not fit into an empty
+cache either, the cause is the limit.
+
+Invariant: the words name no user or job, and no path but the requested one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import Enum, StrEnum, auto
+
+from swarmcache.errors import NoSpace, ReasonCode
+from swarmcache.values.units import rounded_size
+from swarmcache.values.usage import PHRASES, Use
+
+
+class Limit(StrEnum):
+    """What a request exceeds, as a message names it."""
+
+    MAX_USAGE = "cache.max_usage"
+    MIN_FREE = "cache.min_free"
+    PER_USER = "cache.max_usage_per_user"
+    DISK = "the disk"
+
+
+class Reader(Enum):
+    """Who is refused, and so which remedies are within reach."""
+
+    USER = auto()  # of root's daemon
+    ADMIN = auto()  # root, or the user who runs the daemon
+    JOB = auto()  # with a daemon of its own, which takes its settings from the job
+
+
+@dataclass(frozen=True)
+class Kept:
+    """The bytes that cannot be evicted, by reason, and those that the requester's job claims."""
+
+    sizes: Counter[Use] = field(default_factory=Counter)
+    own_claimed_bytes: int = 0
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """Why a request of ``size_bytes`` gets no room.
+
+    ``room_bytes``: what ``limit`` leaves; in an empty cache if the request ``is_too_large`` for it.
+    ``missing_inodes``: 0 unless it is inodes that are lacking. ``is_growing``: the final size is
+    unknown, as while an archive is unpacked. ``kept``: at the user's limit, only the user's copies.
+    """
+
+    path: str
+    size_bytes: int
+    limit: Limit
+    room_bytes: int
+    reader: Reader
+    is_too_large: bool = False
+    missing_inodes: int = 0
+    is_growing: bool = False
+    is_for_small_files: bool = False  # of a directory, which cannot be spread over disks
+    has_several_disks: bool = False
+    kept: Kept = field(default_factory=Kept)
+
+    @property
+    def obstacle(self) -> Use | None:
+        """The largest reason for which copies stay; None if the limit alone is the cause."""
+        largest = (+self.kept.sizes).most_common(1)
+        return largest[0][0] if largest and not self.is_too_large else None
+
+
+class Refused(NoSpace):
+    """The error for a ``refusal``."""
+
+    def __init__(self, refusal: Refusal) -> None:
+        code = ReasonCode.USER_LIMIT if refusal.limit is Limit.PER_USER else ReasonCode.NO_SPACE
+        super().__init__(_problem(refusal), remedy=remedy_for(refusal), reason_code=code)
+        self.refusal = refusal
+
+
+_MORE_ROOM = {
+    Reader.USER: dict.fromkeys(Limit, "ask the admin for more room"),
+    Reader.ADMIN: {
+        Limit.MAX_USAGE: "raise cache.max_usage",
+        Limit.MIN_FREE: "lower cache.min_free",
+        Limit.PER_USER: "raise that limit",
+        Limit.DISK: "give the cache more disk space",
+    },
+    Reader.JOB: {
+        Limit.MAX_USAGE: "raise $SWARMCACHE_CACHE__MAX_USAGE",
+        Limit.MIN_FREE: "lower $SWARMCACHE_CACHE__MIN_FREE",
+        Limit.PER_USER: "raise that limit",
+        Limit.DISK: "name a larger disk with --cache-dir",
+    },
+}
+_WAIT = "try again later"
+_PASSING = (Use.CLAIMED, Use.HELD, Use.IN_USE, Use.YOUNG, Use.ADDED, Use.UNFINISHED)
+_RELEASE = "let your job release copies (rm, iter_files)"
+_FOR_OWN_COPIES = {
+    Use.PINNED: "remove pins with 'swarmcache unpin'",
+    Use.YOUNG: "remove copies with 'swarmcache rm'",
+    Use.JOB_TREES: "remove those that 'swarmcache ls' names",
+}
+
+
+def _problem(refusal: Refusal) -> str:
+    if refusal.missing_inodes:
+        need = f"not enough free inodes: {refusal.path} needs {refusal.missing_inodes:,} more"
+        if refusal.obstacle is None:
+            return f"{need} than {refusal.limit} leaves"
+        return f"{need}, but {cause_of(refusal)}"
+
+    size = rounded_size(refusal.size_bytes)
+    if refusal.is_for_small_files:
+        size = f"{size} for small files"
+    elif refusal.is_growing:
+        size = f"{size} or more"
+    is_at_user_limit = refusal.limit is Limit.PER_USER and refusal.obstacle is not None
+    lack = f"at {Limit.PER_USER}" if is_at_user_limit else "not enough free space"
+    return f"{lack}: {refusal.path} needs {size}, but {cause_of(refusal)}"
+
+
+def cause_of(refusal: Refusal) -> str:
+    """The cause as a clause, such as ``3.0 GiB are pinned``."""
+    use = refusal.obstacle
+    if use is None:
+        where = " on one disk" if refusal.has_several_disks else ""
+        return f"{refusal.limit} leaves {rounded_size(refusal.room_bytes)}{where}"
+
+    whose = " of yours" if refusal.limit is Limit.PER_USER else ""
+    return f"{rounded_size(refusal.kept.sizes[use])}{whose} {_phrase(use, refusal)}"
+
+
+def _phrase(use: Use, refusal: Refusal) -> str:
+    if use is Use.JOB_TREES:
+        return "are in trees of live or killed jobs"
+    if use is not Use.YOUNG:
+        return PHRASES[use]
+    if refusal.reader is Reader.JOB:
+        return "were given to this job"
+    if refusal.limit is Limit.PER_USER:  # where ``min_age_above_share`` applies instead
+        return "are young (just used)"
+    return "are young (within cache.min_age)"
+
+
+def remedy_for(refusal: Refusal) -> str:
+    """The first that applies: free one's own copies, wait as a plain user, or get more room."""
+    use, kept, reader = refusal.obstacle, refusal.kept, refusal.reader
+    if use is Use.CLAIMED and 2 * kept.own_claimed_bytes > kept.sizes[use]:
+        return _RELEASE
+
+    are_own = refusal.limit is Limit.PER_USER or reader is Reader.JOB
+    may_remove = are_own or (reader is Reader.ADMIN and use is not Use.YOUNG)
+    if use is not None and use in _FOR_OWN_COPIES and may_remove:
+        return _FOR_OWN_COPIES[use]
+    if use in _PASSING and reader is Reader.USER:
+        return _WAIT
+    return _MORE_ROOM[reader][refusal.limit]

@@ -1,0 +1,70 @@
+"""The words of a refusal for lack of room, over all causes and readers."""
+
+from collections import Counter
+from dataclasses import replace
+from itertools import product
+
+import pytest
+
+from swarmcache.engine.logic.refusals import Kept, Limit, Reader, Refusal, Refused
+from swarmcache.values.usage import PHRASES, Use
+
+MIB = 1 << 20
+WIDEST_BYTES = 1023 * MIB
+PLAIN = Refusal("/data", 24 * MIB, Limit.MAX_USAGE, 16 * MIB, Reader.USER)
+SHAPES = [
+    {},
+    {"is_growing": True},
+    {"is_too_large": True},
+    {"is_too_large": True, "is_for_small_files": True},
+    {"missing_inodes": 999_999_999},
+]
+
+
+def all_refusals():
+    for limit, reader, use, own_bytes, shape in product(
+        Limit, Reader, [None, *PHRASES], [0, WIDEST_BYTES], SHAPES
+    ):
+        kept = Kept(Counter({use: WIDEST_BYTES} if use else {}), own_bytes)
+        widest = Refusal("", WIDEST_BYTES, limit, WIDEST_BYTES, reader, has_several_disks=True)
+        yield replace(widest, kept=kept, **shape)
+
+
+def test_each_has_a_remedy_and_its_line_is_under_200_characters():
+    for error in map(Refused, all_refusals()):
+        assert error.remedy
+        assert len(f"swarmcache: '': {error}; using the original path") < 200, error
+
+
+def test_a_plain_user_is_never_told_to_change_a_setting_or_to_remove_what_others_have():
+    for refusal in all_refusals():
+        if refusal.reader is Reader.USER:
+            remedy = Refused(refusal).remedy
+            assert not any(word in remedy for word in ("cache.", "$", "--cache-dir"))
+            if refusal.limit is not Limit.PER_USER and not refusal.kept.own_claimed_bytes:
+                assert remedy in ("try again later", "ask the admin for more room")
+
+
+def test_only_the_largest_reason_is_named():
+    kept = Kept(Counter({Use.PINNED: MIB, Use.CLAIMED: 40 * MIB}))
+
+    assert str(Refused(replace(PLAIN, kept=kept))) == (
+        "not enough free space: /data needs 24.0 MiB, but 40.0 MiB are claimed by running jobs:"
+        " try again later"
+    )
+
+
+@pytest.mark.parametrize(
+    ("reader", "remedy"),
+    [
+        (Reader.USER, "ask the admin for more room"),
+        (Reader.ADMIN, "raise cache.max_usage"),
+        (Reader.JOB, "raise $SWARMCACHE_CACHE__MAX_USAGE"),
+    ],
+)
+def test_a_request_that_alone_exceeds_a_limit_names_it(reader, remedy):
+    kept = Kept(Counter({Use.PINNED: MIB}))
+
+    error = Refused(replace(PLAIN, reader=reader, is_too_large=True, kept=kept))
+
+    assert str(error).endswith(f"but cache.max_usage leaves 16.0 MiB: {remedy}")
