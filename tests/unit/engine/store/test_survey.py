@@ -6,13 +6,14 @@ import pytest
 
 from swarmcache.engine.store.survey import Survey, matcher
 from swarmcache.engine.wire.control import KeptReplica, ReplicaUser, SurveyReplicas
+from swarmcache.system.files import in_use
 from swarmcache.tools.cache.user_queries import is_same_user
 from swarmcache.values.usage import Use
 from tests.support.directories.cached_trees import Tree, open_cache, store, version_of
 from tests.support.disk_helpers import ME, User
 
 __all__ = ["open_cache"]  # fixture
-ANN = User(ME.uid + 54321, "a-user-of-this-test")
+ANN = User(ME.uid + 54321, str(ME.uid + 54321))  # no account, so a pin has that name too
 LARGE = bytes((1 << 20) + 1)
 FILES = {"small": b"1", "sub/small": b"22", "sub/large": LARGE}
 LARGE_KEY = version_of(b"/nfs/set/sub/large", LARGE).version_id
@@ -70,7 +71,8 @@ def test_forget_names_a_pinned_directory_once(open_cache, user, unused_s):
 
 
 @pytest.mark.parametrize("per_file", [False, True])
-def test_a_caller_sees_neither_the_directory_nor_the_pin_or_use_of_another(open_cache, per_file):
+def test_a_caller_sees_no_directory_pin_or_use_of_another(open_cache, monkeypatch, per_file):
+    monkeypatch.setattr(in_use, "SEEN_MAX_S", 0)
     cache = open_cache()
     copy = Tree("/nfs/set", FILES).get(cache)
     store(cache, b"/nfs/set/sub/large", LARGE, ANN)
