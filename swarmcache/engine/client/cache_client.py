@@ -90,8 +90,18 @@ def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
             if not isinstance(answer, Space):
                 raise BadMessage("the daemon's reply does not state the free space")
             held_bytes = total.held_bytes + answer.held_bytes
-            total = Space(answer.free_bytes, held_bytes, answer.block_bytes, answer.is_capped)
+            total = Space(answer.free_bytes, held_bytes, answer.block_bytes)
     return total
+
+
+def shortage_of(connections: Connections, missing_bytes: int, cached_bytes: int) -> str:
+    """Ask why the rest of some mounted inputs finds no room, and what helps.
+
+    Raises DaemonUnavailable, DaemonRefused, BadMessage.
+    """
+    request = encode_request(SpaceAt([], missing_bytes, cached_bytes))
+    answers = ask_stream(connections, request, decode_place_answer, LINE_MAX_BYTES)
+    return "".join(answer.shortage for answer in answers if isinstance(answer, Space))
 
 
 def batches_of_paths(paths: Sequence[bytes]) -> Iterator[list[bytes]]:

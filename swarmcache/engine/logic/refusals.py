@@ -9,7 +9,7 @@ Invariant: the words name no user or job, and no path but the requested one.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
 
 from swarmcache.errors import NoSpace, ReasonCode
@@ -75,7 +75,7 @@ class Refused(NoSpace):
 
     def __init__(self, refusal: Refusal) -> None:
         code = ReasonCode.USER_LIMIT if refusal.limit is Limit.PER_USER else ReasonCode.NO_SPACE
-        super().__init__(_problem(refusal), remedy=remedy_for(refusal), reason_code=code)
+        super().__init__(_problem(refusal), remedy=_remedy(refusal), reason_code=code)
         self.refusal = refusal
 
 
@@ -104,12 +104,29 @@ _FOR_OWN_COPIES = {
 }
 
 
+def words_for_mounts(refusal: Refusal) -> str:
+    """The cause and the remedy as they follow "the rest does not fit".
+
+    A job cannot release what is mounted, so the limit is named instead of its own copies.
+    """
+    if refusal.reader is Reader.JOB or _is_own_jobs(refusal):
+        refusal = replace(refusal, kept=Kept())
+    whose = " your limit" if refusal.limit is Limit.PER_USER and refusal.obstacle else ""
+    return f"{whose}, since {_cause(refusal)}: {_remedy(refusal)}"
+
+
+def _is_own_jobs(refusal: Refusal) -> bool:
+    """Whether claims are the obstacle, and the requester's job has most of them."""
+    kept = refusal.kept
+    return refusal.obstacle is Use.CLAIMED and 2 * kept.own_claimed_bytes > kept.sizes[Use.CLAIMED]
+
+
 def _problem(refusal: Refusal) -> str:
     if refusal.missing_inodes:
         need = f"not enough free inodes: {refusal.path} needs {refusal.missing_inodes:,} more"
         if refusal.obstacle is None:
             return f"{need} than {refusal.limit} leaves"
-        return f"{need}, but {cause_of(refusal)}"
+        return f"{need}, but {_cause(refusal)}"
 
     size = rounded_size(refusal.size_bytes)
     if refusal.is_for_small_files:
@@ -118,10 +135,10 @@ def _problem(refusal: Refusal) -> str:
         size = f"{size} or more"
     is_at_user_limit = refusal.limit is Limit.PER_USER and refusal.obstacle is not None
     lack = f"at {Limit.PER_USER}" if is_at_user_limit else "not enough free space"
-    return f"{lack}: {refusal.path} needs {size}, but {cause_of(refusal)}"
+    return f"{lack}: {refusal.path} needs {size}, but {_cause(refusal)}"
 
 
-def cause_of(refusal: Refusal) -> str:
+def _cause(refusal: Refusal) -> str:
     """The cause as a clause, such as ``3.0 GiB are pinned``."""
     use = refusal.obstacle
     if use is None:
@@ -144,10 +161,10 @@ def _phrase(use: Use, refusal: Refusal) -> str:
     return "are young (within cache.min_age)"
 
 
-def remedy_for(refusal: Refusal) -> str:
+def _remedy(refusal: Refusal) -> str:
     """The first that applies: free one's own copies, wait as a plain user, or get more room."""
-    use, kept, reader = refusal.obstacle, refusal.kept, refusal.reader
-    if use is Use.CLAIMED and 2 * kept.own_claimed_bytes > kept.sizes[use]:
+    use, reader = refusal.obstacle, refusal.reader
+    if _is_own_jobs(refusal):
         return _RELEASE
 
     are_own = refusal.limit is Limit.PER_USER or reader is Reader.JOB

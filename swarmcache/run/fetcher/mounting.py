@@ -65,7 +65,6 @@ class Mounting:
     def __init__(self, order: Fetch, job: Job, channel: Channel) -> None:
         options = order.options
         # The job's options and settings have no effect on a permanent daemon.
-        self._has_own_daemon = order.cache_users is not CacheUsers.ALL_JOBS
         self._is_cache_shared = order.cache_users is not CacheUsers.THIS_JOB
         self._own_trees = OwnTrees(order.directories, job.on_progress)
         self._working_directory = options.working_directory
@@ -335,18 +334,12 @@ class Mounting:
         names = sorted(outermost(self._shortages, self._shortages))
         cached_bytes = sum(self._shortages[name].cached_bytes for name in names)
         size_bytes = sum(self._shortages[name].size_bytes for name in names)
-        remedy = f": {self._remedy_for_shortage()}" if self._has_own_daemon else ""
+        why = self._channel.requests.shortage_of(size_bytes - cached_bytes, cached_bytes)
         send_problem(
             f"--mount: {listed(names)}: cached {rounded_size(cached_bytes)} of"
-            f" {rounded_size(size_bytes)}; the rest does not fit{remedy}",
+            f" {rounded_size(size_bytes)}; the rest does not fit{why}",
             kind="no room",
         )
-
-    def _remedy_for_shortage(self) -> str:
-        space = self._channel.requests.space_at([])
-        if space is not None and space.is_capped:
-            return "raise cache.max_usage ($SWARMCACHE_CACHE__MAX_USAGE)"
-        return "name a larger disk with --cache-dir"
 
     def _report_recent_work(self) -> None:
         left_out = self._projects.left_out(self._job.exclusions)

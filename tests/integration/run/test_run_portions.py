@@ -37,8 +37,8 @@ def test_small_inputs_come_first_and_a_kept_portion_is_used_again(tmp_path):
     assert originals == originals_again < set(IMAGES[:-3])
     assert 15 <= (cached_mib := (len(IMAGES) - len(originals)) / 4) <= 0.9 * 22 - 2
     assert lines_about_mounts(said) == [
-        f"--mount: {nfs}/data: cached {cached_mib:.1f} MiB of 30.0 MiB; the rest does not fit:"
-        " raise cache.max_usage ($SWARMCACHE_CACHE__MAX_USAGE)"
+        f"--mount: {nfs}/data: cached {cached_mib:.1f} MiB of 30.0 MiB; the rest does not fit,"
+        " since cache.max_usage leaves 22.0 MiB: raise $SWARMCACHE_CACHE__MAX_USAGE"
     ]
     phases = " ".join(re.findall(r"(\w+) took", said))
     assert phases == "load prepare start scan copy mount check launch"
@@ -84,10 +84,10 @@ def test_an_input_that_fits_may_fill_the_cache(tmp_path):
     assert "shards: cached 0 B of 30.0 MiB" in said
 
 
-def test_a_larger_disk_is_advised_if_max_usage_is_not_the_limit(tmp_path):
+def test_min_free_is_named_if_max_usage_is_not_the_limit(tmp_path):
     put(tmp_path / "nfs", *SHARDS[:2], size=2 * MIB)
     settings = {"SWARMCACHE_CACHE__MAX_USAGE": "50%", "SWARMCACHE_CACHE__MIN_FREE": "100%"}
 
     _, said = originals_under(tmp_path, "--mount=nfs/shards", **settings)
 
-    assert "the rest does not fit: name a larger disk with --cache-dir" in said
+    assert "since cache.min_free leaves 0 B: lower $SWARMCACHE_CACHE__MIN_FREE" in said

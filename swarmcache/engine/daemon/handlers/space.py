@@ -6,18 +6,19 @@ The answer has two parts. The *free* room is what is available after evicting al
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Sequence
 
+from swarmcache.chunks import FileVersion
 from swarmcache.disk import Cache
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.handlers.read_access import ReadAccess
 from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.refusals import words_for_mounts
 from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.space import Demand
 from swarmcache.engine.wire.local import Answer, End, Space, SpaceAt
-from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.values.paths import with_ancestors
 
 
@@ -28,12 +29,16 @@ async def answer_space(
     free_bytes, held = await context.threads.examine.run(
         user.uid, None, _measure, context.cache, user, request.paths
     )
-    is_capped = await context.threads.examine.run(user.uid, None, _is_capped, context.cache)
+    shortage = ""
+    if request.missing_bytes > 0:
+        shortage = await context.threads.examine.run(
+            user.uid, None, _shortage, context.cache, user, request
+        )
 
     # A replica may be another user's, of a file about which this one must learn nothing.
     denied = await ReadAccess(context, connection).denied(list(held))
     held_bytes = sum(size_bytes for path, size_bytes in held.items() if path not in denied)
-    return [Space(free_bytes, held_bytes, context.cache.trees.block_bytes(), is_capped), End()]
+    return [Space(free_bytes, held_bytes, context.cache.trees.block_bytes(), shortage), End()]
 
 
 def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Counter[bytes]]:
@@ -48,18 +53,20 @@ def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Cou
     return free_bytes, held
 
 
-def _is_capped(cache: Cache) -> bool:
-    """Whether a higher ``cache.max_usage`` would give more room. Slow. Raises LocalError."""
+def _shortage(cache: Cache, user: User, request: SpaceAt) -> str:
+    """Why the request's missing bytes find no room on the first disk. Slow. Raises LocalError."""
+    demand = Demand(
+        FileVersion(b"", 0, 0),
+        request.missing_bytes,
+        user=user.name,
+        taken_bytes=max(0, request.cached_bytes),
+    )
     usable = cache.trees.disks()
-    return any(_is_capped_on(each) for each in cache.disks.all if each.registry in usable)
-
-
-def _is_capped_on(directory: CacheDir) -> bool:
-    account = directory.partials.account
-    with directory.gate.visit(), disk_errors("query free space"):
-        disk = os.fstatvfs(directory.partials.fd)
-        may_fill_disk = account.usage_max_bytes() >= disk.f_blocks * disk.f_frsize
-        return not (may_fill_disk or account.min_free_binds())
+    for directory in cache.disks.all:
+        if directory.registry in usable:
+            with directory.gate.visit():
+                return words_for_mounts(directory.evictor.refusal_of_mounts(demand))
+    return ""
 
 
 def _held_on(directory: CacheDir, user: User, paths: set[bytes]) -> Counter[bytes]:

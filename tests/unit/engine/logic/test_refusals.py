@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from swarmcache.engine.logic.refusals import Kept, Limit, Reader, Refusal, Refused
+from swarmcache.engine.logic.refusals import Kept, Limit, Reader, Refusal, Refused, words_for_mounts
 from swarmcache.values.usage import PHRASES, Use
 
 MIB = 1 << 20
@@ -34,6 +34,13 @@ def test_each_has_a_remedy_and_its_line_is_under_200_characters():
     for error in map(Refused, all_refusals()):
         assert error.remedy
         assert len(f"swarmcache: '': {error}; using the original path") < 200, error
+
+
+def test_the_line_of_a_mount_is_as_short_and_never_asks_for_a_release():
+    start = "swarmcache: --mount: : cached 1023.0 MiB of 1023.0 MiB; the rest does not fit"
+    for words in map(words_for_mounts, all_refusals()):
+        assert len(start + words) < 200, words
+        assert "release" not in words
 
 
 def test_a_plain_user_is_never_told_to_change_a_setting_or_to_remove_what_others_have():

@@ -19,6 +19,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.eviction.victims import CHOICE_PER_USER_MIN
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.index.rows import Replica, Trust
+from swarmcache.engine.store.space import Demand
 from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.system.files.disk_calls import Stamp
 from tests.support.directories.cached_trees import MIB, Tree
@@ -318,3 +319,13 @@ def test_a_refusal_at_the_limit_names_what_keeps_the_users_own_copies(node: Node
 
     assert set(+anns.value.refusal.kept.sizes) == {"pinned"}
     assert set(+bens.value.refusal.kept.sizes) == {"in_use"}
+
+
+def test_the_cached_part_of_a_mount_is_not_blamed_for_the_rest(node: Node) -> None:
+    node.open(4)
+    node.get(ANN, 0)
+    node.cache.pin(file(0)[0].version_id, ANN.uid)
+    node.get(BEN, 10, 11, 12)
+    rest = Demand(file(13)[0], FILE_BYTES // 2, user="ben", taken_bytes=3 * FILE_BYTES)
+
+    assert node.cache.disks.all[0].evictor.refusal_of_mounts(rest).obstacle == "pinned"
