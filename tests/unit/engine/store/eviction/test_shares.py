@@ -56,7 +56,7 @@ def test_open_held_and_pinned_copies_stay_above_the_share(node: Node) -> None:
 
     with paths[0].open():
         node.get(BEN, 10)
-        with pytest.raises(NoSpace, match=r"iB are (young|held|in use|pinned)"):
+        with pytest.raises(NoSpace, match="40.0 KiB are young"):
             node.get(BEN, 11)
 
     assert node.cached() == [0, 1, 2, 10]
