@@ -112,6 +112,9 @@ class Demand:
     ``user``: the name of the requester, or empty. ``exempt_bytes``: the part that is not charged to
     that user. ``is_awaited``: a client waits for it, so it may take the room of open downloads.
     ``taken_bytes``: the room that the same copy has got before, if it grows.
+
+    ``version`` decides what is evicted: other versions at its path give way, even if claimed. So an
+    extraction has its own root there, and its source in ``archive``, which only a refusal reads.
     """
 
     version: FileVersion
@@ -122,6 +125,7 @@ class Demand:
     exempt_bytes: int = 0
     is_awaited: bool = True
     taken_bytes: int = 0
+    archive: bytes = b""
 
     @property
     def charged_bytes(self) -> int:
@@ -388,7 +392,7 @@ class SpaceAccount:
         self, demand: Demand, limit: Limit, room_bytes: int, *, is_too_large: bool = False
     ) -> Refusal:
         return Refusal(
-            os.fsdecode(demand.version.path),
+            os.fsdecode(demand.archive or demand.version.path),
             demand.size_bytes + demand.taken_bytes,
             limit,
             max(0, room_bytes),

@@ -46,8 +46,8 @@ def demand_for(record: Record, size_bytes: int, inodes: int) -> Demand:
     """
     copies = copies_for(inodes)
     total_bytes = size_bytes + copies * OVERHEAD_BYTES
-    shown = record.source or record.root  # the root of an unpacked archive tells its user nothing
-    return Demand(FileVersion(shown, 0, 0), total_bytes, inodes, copies, record.user.name)
+    version = FileVersion(record.root, 0, 0)
+    return Demand(version, total_bytes, inodes, copies, record.user.name, archive=record.source)
 
 
 class ReservedRoom:

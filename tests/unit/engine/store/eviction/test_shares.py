@@ -56,7 +56,7 @@ def test_open_held_and_pinned_copies_stay_above_the_share(node: Node) -> None:
 
     with paths[0].open():
         node.get(BEN, 10)
-        with pytest.raises(NoSpace, match="40.0 KiB are young"):
+        with pytest.raises(NoSpace, match=r"40\.0 KiB are young"):
             node.get(BEN, 11)
 
     assert node.cached() == [0, 1, 2, 10]
@@ -329,3 +329,15 @@ def test_the_cached_part_of_a_mount_is_not_blamed_for_the_rest(node: Node) -> No
     rest = Demand(file(13)[0], FILE_BYTES // 2, user="ben", taken_bytes=3 * FILE_BYTES)
 
     assert node.cache.disks.all[0].evictor.refusal_of_mounts(rest).obstacle == "pinned"
+
+
+@pytest.mark.parametrize("limit", [None, 4], ids=["full", "at the limit"])
+def test_an_extraction_does_not_take_its_archive_for_an_outdated_version(node: Node, limit) -> None:
+    node.open(8 if limit else 4, limit=limit, idle_s=3600.0)
+    node.get(ANN, 0, 1, 2)
+    archive = file(0)[0].path
+
+    with pytest.raises(NoSpace, match=f"{archive.decode()} needs"):
+        Extractions(node.cache.trees).begin(ANN, b"unpacked", 3 * FILE_BYTES // 2, 1, archive)
+
+    assert node.cached() == [0, 1, 2]
