@@ -36,10 +36,15 @@ class Reader(Enum):
 
 @dataclass(frozen=True)
 class Kept:
-    """The bytes that cannot be evicted, by reason, and those that the requester's job claims."""
+    """The bytes that cannot be evicted, by reason.
+
+    Of those, the requester's job claims ``own_claimed_bytes``, and the requester alone has pinned
+    ``own_pinned_bytes``.
+    """
 
     sizes: Counter[Use] = field(default_factory=Counter)
     own_claimed_bytes: int = 0
+    own_pinned_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -121,6 +126,16 @@ def _is_own_jobs(refusal: Refusal) -> bool:
     return refusal.obstacle is Use.CLAIMED and 2 * kept.own_claimed_bytes > kept.sizes[Use.CLAIMED]
 
 
+def _are_own_pins(refusal: Refusal) -> bool:
+    """Whether pins are the obstacle, and the requester has most of them, or enough."""
+    kept = refusal.kept
+    if refusal.obstacle is not Use.PINNED:
+        return False
+
+    are_enough = 0 < refusal.size_bytes - refusal.room_bytes <= kept.own_pinned_bytes
+    return are_enough or 2 * kept.own_pinned_bytes > kept.sizes[Use.PINNED]
+
+
 def _problem(refusal: Refusal) -> str:
     if refusal.missing_inodes:
         need = f"not enough free inodes: {refusal.path} needs {refusal.missing_inodes:,} more"
@@ -167,8 +182,8 @@ def _remedy(refusal: Refusal) -> str:
     if _is_own_jobs(refusal):
         return _RELEASE
 
-    are_own = refusal.limit is Limit.PER_USER or reader is Reader.JOB
-    may_remove = are_own or (reader is Reader.ADMIN and use is not Use.YOUNG)
+    are_own = refusal.limit is Limit.PER_USER or reader is Reader.JOB or _are_own_pins(refusal)
+    may_remove = are_own or (reader is Reader.ADMIN and use is Use.JOB_TREES)
     if use is not None and use in _FOR_OWN_COPIES and may_remove:
         return _FOR_OWN_COPIES[use]
     if use in _PASSING and reader is Reader.USER:

@@ -278,7 +278,7 @@ class PartialStore:
             with self.account.taking_over(earmarks), disk_errors("query free space"):
                 self._files.require_disk()
                 self.account.check(demand)
-                reservation = Reservation(sizes, demand.inodes, demand.user)
+                reservation = Reservation(sizes, demand.inodes, demand.user, archive=demand.archive)
                 self.account.batches[reservation] = (sum(sizes.values()), demand.files)
                 return reservation
 

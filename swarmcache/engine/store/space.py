@@ -138,13 +138,14 @@ class Demand:
 class Reservation:
     """The space reserved for a batch of ``files``, or for a directory.
 
-    It has bytes by version id, and inodes.
+    It has bytes by version id, and inodes. ``archive``: that of its ``Demand``.
     """
 
     sizes_bytes: dict[VersionId, int]
     inodes: int
     user: str = ""
     files: Sequence[FileVersion] = ()
+    archive: bytes = b""
 
 
 @dataclass(slots=True, eq=False)
@@ -232,6 +233,14 @@ class SpaceAccount:
     def reserved_for(self, user: str) -> int:
         """The part of ``reserved_bytes`` that is charged to a user."""
         return sum(size_bytes for name, _, size_bytes in self._reservations() if name == user)
+
+    def reserved_to_unpack(self, user: str, archive: bytes) -> int:
+        """The part of ``reserved_bytes`` that is for a user's extractions of this archive."""
+        return sum(
+            size_bytes
+            for reservation, (size_bytes, _) in list(self.batches.items())
+            if reservation.archive and (reservation.user, reservation.archive) == (user, archive)
+        )
 
     def _reservations(self) -> list[tuple[str, int, int]]:
         """The user, the number of copies and the bytes of each reservation."""

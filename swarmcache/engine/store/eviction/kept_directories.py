@@ -39,10 +39,14 @@ class Question(NamedTuple):
 
 
 class KeptDirectories(NamedTuple):
-    """``sizes`` are to be added to those of the index. They cover the replicas in ``replicas``."""
+    """``sizes`` are to be added to those of the index. They cover the replicas in ``replicas``.
+
+    ``pinned_bytes``: by uid, the directories that nobody else has pinned.
+    """
 
     sizes: Counter[Use]
     claimed_bytes: Counter[Job]
+    pinned_bytes: Counter[int]
     replicas: Set[CopyId]
 
 
@@ -95,6 +99,7 @@ def _add_up(disk: Registry, question: Question) -> KeptDirectories:
 
     sizes: Counter[Use] = Counter()
     claimed_bytes: Counter[Job] = Counter()
+    pinned_bytes: Counter[int] = Counter()
     reasons: dict[CopyId, Reason] = {}
     for (directory_id, cached), size in zip(copies.items(), charges, strict=True):
         stay, record = stays[directory_id], cached.record
@@ -102,13 +107,17 @@ def _add_up(disk: Registry, question: Question) -> KeptDirectories:
         if reason:
             sizes[USES[reason]] += size.size_bytes - added_bytes
             sizes[Use.ADDED] += added_bytes
+        whole_bytes = size.size_bytes + record.large_bytes - added_bytes
         for job in stay.claimed_by if reason is Reason.CLAIMED else ():
-            claimed_bytes[job] += size.size_bytes + record.large_bytes - added_bytes
+            claimed_bytes[job] += whole_bytes
+        if len(stay.pinned_by) == 1:
+            (uid,) = stay.pinned_by
+            pinned_bytes[uid] += whole_bytes
         for version_id in list(cached.kept):
             reasons[version_id] = max(reason, reasons.get(version_id, reason))
 
     sizes.update(moved_bytes(disk.replicas.index, reasons, question.newest_s))
-    return KeptDirectories(sizes, claimed_bytes, reasons.keys())
+    return KeptDirectories(sizes, claimed_bytes, pinned_bytes, reasons.keys())
 
 
 def moved_bytes(

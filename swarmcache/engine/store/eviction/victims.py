@@ -28,7 +28,12 @@ from swarmcache.directories.store.stays import Reason, Stays, Waiver, no_waiver
 from swarmcache.directories.views.daemon.view import tops_of_views
 from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
 from swarmcache.engine.logic.refusals import Kept
-from swarmcache.engine.store.eviction.kept_directories import LastLook, Question, moved_bytes
+from swarmcache.engine.store.eviction.kept_directories import (
+    KeptDirectories,
+    LastLook,
+    Question,
+    moved_bytes,
+)
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.engine.store.space import Measure
@@ -205,7 +210,13 @@ class Search:
             if key not in directories.replicas
         }
         sizes.update(moved_bytes(self._index, reasons, newest_s))
-        return Kept(sizes + self._beside_copies(owner), own_claimed_bytes)
+        own_pinned_bytes = self._pinned_only_by(user, directories) if sizes[Use.PINNED] else 0
+        return Kept(sizes + self._beside_copies(owner), own_claimed_bytes, own_pinned_bytes)
+
+    def _pinned_only_by(self, user: str, directories: KeptDirectories) -> int:
+        """The bytes that this user's ``unpin`` would leave without a pin."""
+        uids = (each.uid for each in self._store.tree.users() if each.name == user)
+        return sum(self._index.pinned_only_by(uid) + directories.pinned_bytes[uid] for uid in uids)
 
     def _in_index(self, owner: str, newest_s: float) -> tuple[Counter[Use], int]:
         """The bytes that the index keeps of one user or of all, and the number of old replicas."""

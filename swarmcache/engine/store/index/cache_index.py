@@ -608,6 +608,15 @@ class CacheIndex:
         rows = self._rows("SELECT uid FROM pin WHERE version_id = ? ORDER BY uid", version_id)
         return [uid for (uid,) in rows]
 
+    def pinned_only_by(self, uid: int) -> int:
+        """The disk space in bytes of the replicas that have no pin but this user's."""
+        [(size_bytes,)] = self.database.slow_rows(
+            "SELECT total(stored_bytes) FROM replica WHERE version_id IN"
+            " (SELECT version_id FROM pin GROUP BY version_id HAVING count(*) = 1 AND uid = ?)",
+            uid,
+        )
+        return int(size_bytes)
+
     def pins_from(self, uid_min: int) -> list[tuple[VersionId, int]]:
         """The version id and uid of each pin whose uid is at least this."""
         return self._rows("SELECT version_id, uid FROM pin WHERE uid >= ?", uid_min)

@@ -25,7 +25,7 @@ def all_refusals():
     for limit, reader, use, own_bytes, shape in product(
         Limit, Reader, [None, *PHRASES], [0, WIDEST_BYTES], SHAPES
     ):
-        kept = Kept(Counter({use: WIDEST_BYTES} if use else {}), own_bytes)
+        kept = Kept(Counter({use: WIDEST_BYTES} if use else {}), own_bytes, own_bytes)
         widest = Refusal("", WIDEST_BYTES, limit, WIDEST_BYTES, reader, has_several_disks=True)
         yield replace(widest, kept=kept, **shape)
 
@@ -75,3 +75,20 @@ def test_a_request_that_alone_exceeds_a_limit_names_it(reader, remedy):
     error = Refused(replace(PLAIN, reader=reader, is_too_large=True, kept=kept))
 
     assert str(error).endswith(f"but cache.max_usage leaves 16.0 MiB: {remedy}")
+
+
+@pytest.mark.parametrize(
+    ("reader", "own_mib", "size_mib", "remedy"),
+    [
+        (Reader.USER, 8, 24, "remove pins with 'swarmcache unpin'"),  # enough
+        (Reader.USER, 21, 48, "remove pins with 'swarmcache unpin'"),  # most
+        (Reader.USER, 7, 24, "ask the admin for more room"),
+        (Reader.ADMIN, 0, 24, "raise cache.max_usage"),  # they may be the site list's
+    ],
+)
+def test_unpin_is_named_only_if_the_readers_own_pins_matter(reader, own_mib, size_mib, remedy):
+    kept = Kept(Counter({Use.PINNED: 40 * MIB}), own_pinned_bytes=own_mib * MIB)
+
+    error = Refused(replace(PLAIN, size_bytes=size_mib * MIB, reader=reader, kept=kept))
+
+    assert error.remedy == remedy

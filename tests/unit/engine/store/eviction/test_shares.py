@@ -16,6 +16,7 @@ import pytest
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.directories.store.extraction import Extractions
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.eviction.kept_directories import LastLook
 from swarmcache.engine.store.eviction.victims import CHOICE_PER_USER_MIN
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.index.rows import Replica, Trust
@@ -341,3 +342,41 @@ def test_an_extraction_does_not_take_its_archive_for_an_outdated_version(node: N
         Extractions(node.cache.trees).begin(ANN, b"unpacked", 3 * FILE_BYTES // 2, 1, archive)
 
     assert node.cached() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("is_directory", [False, True], ids=["file", "directory"])
+def test_unpin_is_the_remedy_only_for_pins_that_nobody_else_has(node: Node, is_directory) -> None:
+    node.open(2 * MIB // FILE_BYTES)
+    version, data = a_file(3 * MIB // 2, b"/nfs/large")
+    if is_directory:
+        Tree("/nfs/d", {"large": data, "small": b"x"}, user=ANN).get(node.cache)
+    else:
+        fill(node.cache.begin(version, CHUNK_BYTES, ANN.name), data).publish([ANN])
+
+    def remedy_after_pin(uid: int) -> str:
+        (disk,) = node.cache.disks.all
+        if is_directory:
+            disk.registry.all()[0].record.pinned_by.append(uid)
+        else:
+            node.cache.pin(version.version_id, uid)
+        disk.evictor.last_look = LastLook()
+        with pytest.raises(NoSpace, match="are pinned") as raised:
+            node.cache.begin(a_file(MIB, b"/nfs/new")[0], CHUNK_BYTES, ANN.name)
+        return raised.value.remedy
+
+    assert "unpin" in remedy_after_pin(ANN.uid)
+    assert "unpin" not in remedy_after_pin(ANN.uid + 1)
+
+
+@pytest.mark.parametrize("limit", [None, 24], ids=["full", "at the limit"])
+def test_an_archive_is_not_told_to_wait_for_its_own_extraction(node: Node, limit) -> None:
+    node.open(64 if limit else 24, limit=limit)
+    archive, _ = a_file(16 * FILE_BYTES, b"/nfs/a.tgz")
+    other, _ = a_file(16 * FILE_BYTES, b"/nfs/b.tgz")
+    build = Extractions(node.cache.trees).begin(ANN, b"a", archive.size_bytes, 1, archive.path)
+
+    with pytest.raises(NoSpace, match=r"or more, but cache\.max_usage\w* leaves"):
+        node.cache.begin(archive, CHUNK_BYTES, ANN.name)
+    with pytest.raises(NoSpace, match="are being fetched"):
+        node.cache.begin(other, CHUNK_BYTES, ANN.name)
+    build.abort()
