@@ -12,7 +12,8 @@ from functools import cache
 
 from blake3 import blake3
 
-from swarmcache.directories.records.record import Record, Scope
+from swarmcache.directories.logic.site import total_of
+from swarmcache.directories.records.record import LargeFile, Record, Scope
 from swarmcache.directories.store.catalog import Selected, is_wanted, select
 from swarmcache.directories.store.stays import USES, Reason, Stay, Stays
 from swarmcache.engine.layout.user_tree import User
@@ -70,7 +71,9 @@ class Survey:
         in_use = disk.registry.protection.seen_in_use(copies)
         stays = Stays(disk.registry, disk.store.newest_evictable_s()).why(copies, in_use)
         for key, cached in copies.items():
-            self._of_directories[key] = self._keeping(stays[key], [cached.record.user])
+            owner, stay = cached.record.user, stays[key]
+            # Unlike a link to a file, a directory stays for its owner whoever keeps it.
+            self._of_directories[key] = [_kept_for(owner, stay), *self._keeping(stay, [owner])]
             for version_id in list(cached.kept):
                 self._through_directories[version_id] += self._of_directories[key]
 
@@ -80,14 +83,12 @@ class Survey:
     def _small_files(self, copies: Sequence[Selected]) -> Iterator[list[HeldReplica]]:
         for number, copy in enumerate(copies):
             record, users = copy.record, self._users_of(copy)
-            if record.scope is Scope.EXTRACTION:
-                yield self._directory(copy)
-                continue
+            idle_s, archive = _idle_s(record.used_s), _archive_of(record)
             for page in copy.pages(copies[:number]):
                 yield [
-                    HeldReplica(page.file_id(path), path, size_bytes, _idle_s(record.used_s), users)
+                    HeldReplica(page.file_id(path), path, size_bytes, idle_s, users, None, archive)
                     for path, size_bytes in page.files
-                    if self._wanted(path)
+                    if self._wanted(path) or (archive and self._wanted(archive))
                 ]
 
     def _directory(self, copy: Selected) -> list[HeldReplica]:
@@ -96,10 +97,11 @@ class Survey:
         if not is_wanted(record, self._wanted):
             return [item for part in self._parts(copy) for item in self._part(part)]
 
-        self._note_listed(record, list(copy.cached.kept))
-        if record.is_finished or record.scope is Scope.EXTRACTION:
-            return [self._item(copy, record.files, record.size_bytes)]
-        return [self._item(copy, *_counted(copy))]
+        large = (copy.large_files() | copy.separate_files()).values()
+        self._note_listed(record, [*copy.cached.kept, *(each.version_id for each in large)])
+        if record.complete or record.scope is Scope.EXTRACTION:
+            return [self._item(copy, record.files, record.size_bytes, large)]
+        return [self._item(copy, *copy.counted(large), large)]
 
     def _parts(self, copy: Selected) -> Iterator[Selected]:
         """The topmost selected paths inside a copy."""
@@ -113,37 +115,49 @@ class Survey:
         """The item for a part that has files. A single large one is listed as a replica."""
         with part.directory.gate.visit():
             entry = part.cached.listing.get(part.part)
-        if entry is None or part.part in part.record.large_files:
+        large = (part.large_files() | part.separate_files()).values()
+        if entry is None or (large and entry.kind is not Kind.DIRECTORY):
             return []
 
-        files, size_bytes = _counted(part)
+        files, size_bytes = part.counted(large)
         if not files:
             return []
-        self._note_listed(part.record, [large.version_id for large in part.large_files().values()])
-        return [self._item(part, None if entry.kind is Kind.FILE else files, size_bytes)]
+        self._note_listed(part.record, [each.version_id for each in large])
+        return [self._item(part, None if entry.kind is Kind.FILE else files, size_bytes, large)]
 
     def _note_listed(self, record: Record, version_ids: Iterable[VersionId]) -> None:
         for version_id in version_ids:
             self._listed_with_directories[version_id] += self._of_directories[record.directory_id]
 
-    def _item(self, copy: Selected, files: int | None, size_bytes: int) -> HeldReplica:
+    def _item(
+        self, copy: Selected, files: int | None, size_bytes: int, large: Iterable[LargeFile]
+    ) -> HeldReplica:
         """The item for a copy or a part of it. All users and nodes give it the same id."""
         record = copy.record
         key = VersionId(blake3(b"\0".join([copy.path, record.selection, record.archive])).digest())
-        idle_s, unpacked = _idle_s(record.used_s), record.scope is Scope.EXTRACTION
+        shared_bytes = sum(each.size_bytes for each in large)
+        shared_bytes += total_of(record.all_site_links).size_bytes
         return HeldReplica(
-            key, copy.path, size_bytes, idle_s, self._users_of(copy), files, unpacked
+            key,
+            copy.path,
+            size_bytes,
+            _idle_s(record.used_s),
+            self._users_of(copy),
+            files,
+            archive=_archive_of(record),
+            owner=record.user.name,
+            own_bytes=max(size_bytes - shared_bytes, 0),
         )
 
     def _replicas(self, disk: CacheDir) -> Iterator[list[HeldReplica]]:
         stays = Stays(disk.registry, disk.store.newest_evictable_s())
         for page in disk.listing.survey(lambda it: self._wanted(it) and not is_synthetic(it)):
             ids = as_version_ids(row.version_id for row in page)
-            charged = disk.index.charged(ids)
+            names = disk.index.users_of(ids)
             entries = {
                 VersionId(key): entry
                 for key, entry in disk.index.entries_of(ids).items()
-                if self._is_visible(entry, charged.get(VersionId(key), ()))
+                if self._is_visible(entry, names.get(VersionId(key), ()))
             }
             stays_of_page = stays.why(entries.keys(), self._in_use(disk, entries.values()))
 
@@ -151,19 +165,21 @@ class Survey:
             for key, row in zip(ids, page, strict=True):
                 if key not in entries:  # it is not the caller's, or was evicted meanwhile
                     continue
-                requesters = [User(-1, name) for name in charged.get(key, [""])]
-                keeping = self._keeping(stays_of_page[key], entries[key].links or requesters)
+                links = entries[key].links
+                unlinked = set(names.get(key, [""])) - {link.name for link in links}
+                having = [*links, *(User(-1, name) for name in unlinked)]
+                keeping = self._keeping(stays_of_page[key], having)
                 keeping += self._through_directories.get(key, ())
                 if users := self._listed(_beyond(keeping, self._listed_with_directories.get(key))):
                     idle_s = _idle_s(row.last_used_s)
                     found.append(HeldReplica(key, row.path, row.size_bytes, idle_s, users))
             yield found
 
-    def _is_visible(self, entry: ListedReplica, charged: Collection[str]) -> bool:
+    def _is_visible(self, entry: ListedReplica, names: Collection[str]) -> bool:
         """Whether the caller is an admin, or has or keeps this replica."""
         if self._caller is None or entry.replica.version_id in self._through_directories:
             return True
-        return self._caller.name in charged or self._caller.uid in entry.pinned_by
+        return self._caller.name in names or self._caller.uid in entry.pinned_by
 
     def _in_use(self, disk: CacheDir, entries: Iterable[ListedReplica]) -> Collection[VersionId]:
         """The replicas that a process uses; for a caller who is no admin, by the caller's link."""
@@ -177,17 +193,11 @@ class Survey:
             if disk.store.tree.path(self._caller, each.path) in self._used_paths(disk)
         }
 
-    def _keeping(self, stay: Stay, users: Iterable[User]) -> list[Keeping]:
+    def _keeping(self, stay: Stay, users: Sequence[User]) -> list[Keeping]:
         """The reason of each user who has a copy, and of each other one who has pinned it."""
-        names = {user.uid: user.name for user in users}
-        names |= {uid: self._name_of(uid) for uid in stay.pinned_by - names.keys()}
-
-        keeping = []
-        for uid, name in names.items():
-            own = stay.of(uid)
-            jobs = {Reason.CLAIMED: own.claimed_by, Reason.HELD: own.held_by}.get(own.reason)
-            keeping.append((own.reason, name, str(min(jobs)) if jobs else ""))
-        return keeping
+        other_uids = stay.pinned_by - {user.uid for user in users}
+        others = [User(uid, self._name_of(uid)) for uid in other_uids]
+        return [_kept_for(user, stay.of(user.uid)) for user in [*users, *others]]
 
     def _listed(self, keeping: Iterable[Keeping]) -> list[ReplicaUser]:
         """The selected users, each with the highest of their reasons."""
@@ -196,6 +206,13 @@ class Survey:
             user: ReplicaUser(user, USES[reason], job) for reason, user, job in sorted(keeping)
         }
         return [each for each in highest.values() if not selected or each.user in selected]
+
+
+def _kept_for(user: User, stay: Stay) -> Keeping:
+    """The highest reason of a stay, with a job only if it is one of the user's."""
+    own = stay.of(user.uid)
+    jobs = {Reason.CLAIMED: own.claimed_by, Reason.HELD: own.held_by}.get(stay.reason)
+    return stay.reason, user.name, str(min(jobs)) if jobs else ""
 
 
 def _beyond(keeping: list[Keeping], of_directories: list[Keeping] | None) -> list[Keeping]:
@@ -211,11 +228,8 @@ def _beyond(keeping: list[Keeping], of_directories: list[Keeping] | None) -> lis
     ]
 
 
-def _counted(copy: Selected) -> tuple[int, int]:
-    """The number and the size of the selected files that a copy has now."""
-    sizes = [size_bytes for page in copy.pages() for _, size_bytes in page.files]
-    sizes += [large.size_bytes for large in copy.large_files().values()]
-    return len(sizes), sum(sizes)
+def _archive_of(record: Record) -> bytes | None:
+    return record.source if record.scope is Scope.EXTRACTION else None
 
 
 def _idle_s(used_s: float) -> float:

@@ -111,7 +111,9 @@ class ReplicatedFile(PathKeys):
     idle_s: float  # the time since its last use on any node
     nodes: list[str]  # the nodes' host names; their addresses if two nodes share a name
     holders: list[Holder]  # who has it on each node, and why it stays there
-    unpacked: NotRequired[bool]  # true for an unpacked archive, whose ``path`` is the archive's
+    # for an unpacked archive, whose ``path`` is a name in the cache: the archive's real path
+    archive: NotRequired[str]
+    archive_base64: NotRequired[str]  # the exact bytes of ``archive``, if they are not UTF-8
 
 
 class ForgottenFiles(TypedDict):

@@ -82,7 +82,8 @@ def replicas(
     Lists what "forget" selects: everything, or only what is at or below PATH. A cached directory,
     an environment and an unpacked archive have one line each, under the path of the source. A line
     shows the size, the number of nodes that hold it, the time since its last use on any node, and
-    its users. The last line is the sum of the others.
+    its users. The last line is the sum of the others. Its size with all replicas also counts
+    each user's own copy of a directory's small files.
 
     Each user has the strongest reason for which the copy stays on any node: pinned, claimed or held
     by the job that is named, in use, young if it was used within cache.min_age, or idle. A download
@@ -153,8 +154,9 @@ def forget(
     without symbolic links. On another host without a daemon, use "srun swarmcache forget".
 
     For one user, only that user's copies go, and with --force also that user's pins and claims.
-    Other users keep theirs, so a file that they share frees no room. Such a file has one time of
-    last use for all its users. A directory that an admin or the site list has pinned stays.
+    Other users keep what they have got or prefetched, so a file that they share frees no room. Such
+    a file has one time of last use for all its users. A directory that an admin or the site list
+    has pinned stays.
 
     Downloads that no client waits for are ended too, unless you give --unused-for above 0.
 
@@ -191,7 +193,8 @@ def _forget_on(nodes: Nodes, query: ForgetReplicas, *, as_json: bool) -> None:
 
     def add(node: str, page: AdminPage) -> None:
         if isinstance(page, ReplicasForgotten):
-            totals[node].update(files=page.dropped, bytes=page.dropped_bytes, kept=len(page.kept))
+            kept_files = sum(kept.files for kept in page.kept)
+            totals[node].update(files=page.dropped, bytes=page.dropped_bytes, kept=kept_files)
             for kept in page.kept:
                 path = os.fsdecode(kept.path)
                 nodes.fail(f"{nodes.names[node]}: {path!r} was kept: {_why_kept(kept)}")

@@ -26,13 +26,23 @@ class Item:
     """A file version or a directory on all nodes.
 
     ``largest``: the copies of a directory differ if one is outdated or unfinished. ``idle_s`` is
-    the minimum over the nodes.
+    the minimum over the nodes. ``shared_bytes``, by node: what all its users have in common.
+    ``own_bytes``, by node and user: the rest.
     """
 
     largest: HeldReplica
     idle_s: float
-    bytes_by_node: dict[str, int] = field(default_factory=dict)
+    shared_bytes: dict[str, int] = field(default_factory=dict)
+    own_bytes: dict[tuple[str, str], int] = field(default_factory=dict)
     holders: set[tuple[str, ReplicaUser]] = field(default_factory=set)
+
+    @property
+    def nodes(self) -> list[str]:
+        return sorted(self.shared_bytes)
+
+    @property
+    def everywhere_bytes(self) -> int:
+        return sum(self.shared_bytes.values()) + sum(self.own_bytes.values())
 
 
 class ReplicaList:
@@ -46,7 +56,10 @@ class ReplicaList:
             item = self._items.setdefault(each.version_id, Item(each, each.idle_s))
             item.largest = max(item.largest, each, key=lambda it: it.size_bytes)
             item.idle_s = min(item.idle_s, each.idle_s)
-            item.bytes_by_node[node] = max(item.bytes_by_node.get(node, 0), each.size_bytes)
+            shared_bytes, owner = each.size_bytes - each.own_bytes, (node, each.owner)
+            item.shared_bytes[node] = max(item.shared_bytes.get(node, 0), shared_bytes)
+            if each.own_bytes:
+                item.own_bytes[owner] = max(item.own_bytes.get(owner, 0), each.own_bytes)
             item.holders.update((node, user) for user in each.users)
 
     def print_json(self) -> None:
@@ -68,27 +81,32 @@ class ReplicaList:
             print_row("size", "replicas", "used", "users", "path")
             for item, text in zip(items, users, strict=True):
                 size, used = rounded_size(item.largest.size_bytes), duration_text(item.idle_s)
-                print_row(size, str(len(item.bytes_by_node)), used, text, _name(item.largest))
+                print_row(size, str(len(item.nodes)), used, text, _name(item.largest))
             print_line(_total_text(items))
 
     def _sorted(self) -> list[Item]:
-        return sorted(self._items.values(), key=lambda it: (it.largest.path, it.largest.version_id))
+        return sorted(self._items.values(), key=lambda item: _position(item.largest))
+
+
+def _position(held: HeldReplica) -> tuple[bytes, bool, bytes]:
+    """Sorts by the source's path, and an archive before what was unpacked from it."""
+    return held.archive or held.path, held.archive is not None, held.version_id
 
 
 def _name(held: HeldReplica) -> str:
-    path = shown_path(held.path)
+    path = shown_path(held.archive or held.path)
     if held.files is None:
         return path
     files = _counted(held.files, "file")
-    return f"{path} (unpacked, {files})" if held.unpacked else f"{path}/ ({files})"
+    return f"{path}/ ({files})" if held.archive is None else f"{path} (unpacked, {files})"
 
 
 def _total_text(items: list[Item]) -> str:
     counts = (1 if item.largest.files is None else item.largest.files for item in items)
     files = _counted(sum(counts), "file")
     size = rounded_size(sum(item.largest.size_bytes for item in items))
-    everywhere = rounded_size(sum(sum(item.bytes_by_node.values()) for item in items))
-    nodes = _counted(len({node for item in items for node in item.bytes_by_node}), "node")
+    everywhere = rounded_size(sum(item.everywhere_bytes for item in items))
+    nodes = _counted(len({node for item in items for node in item.nodes}), "node")
     return f"total: {files}, {size}; with all replicas {everywhere} on {nodes}"
 
 
@@ -119,7 +137,7 @@ def _fields(item: Item) -> json_output.ReplicatedFile:
         "version_id": item.largest.version_id.hex(),
         "size_bytes": item.largest.size_bytes,
         "idle_s": item.idle_s,
-        "nodes": sorted(item.bytes_by_node),
+        "nodes": item.nodes,
         "holders": [
             {"node": node, "user": each.user, "reason": each.use.value, "job": each.job}
             for node, each in holders
@@ -127,6 +145,9 @@ def _fields(item: Item) -> json_output.ReplicatedFile:
     }
     if "path_base64" in path:
         fields["path_base64"] = path["path_base64"]
-    if item.largest.unpacked:
-        fields["unpacked"] = True
+    if item.largest.archive:
+        archive = path_fields(item.largest.archive)
+        fields["archive"] = archive["path"]
+        if "path_base64" in archive:
+            fields["archive_base64"] = archive["path_base64"]
     return fields

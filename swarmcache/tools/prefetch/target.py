@@ -70,9 +70,23 @@ class Target:
         reader: tuple[User, ClientFile] | None = None,
     ) -> bool:
         """Get a replica onto this node; True if it was already here. Raises LocalError."""
+        context, version = self._context, source.version
+        if await context.on_disk(self._renew_adopted, version):
+            version_id, was_here = version.without_identity.version_id, True
+        else:
+            version_id = version.version_id
+            was_here = await self._renew_or_fetch(source, user_name, chunk_size_bytes, reader)
+        await context.on_disk(self._cache.note_prefetched, version_id, user_name)
+        return was_here
+
+    async def _renew_or_fetch(
+        self,
+        source: SourceFile,
+        user_name: str,
+        chunk_size_bytes: int,
+        reader: tuple[User, ClientFile] | None,
+    ) -> bool:
         context, version_id = self._context, source.version.version_id
-        if await context.on_disk(self._renew_adopted, source.version):
-            return True
         retry = True
         while retry:
             was_fetching = context.state.fetching(version_id) is not None

@@ -237,6 +237,17 @@ def test_a_user_lists_and_frees_only_own_copies_from_another_node(node, source):
     assert node.reasons()["large"] == {str(BEN): "pinned"}
 
 
+def test_a_users_forget_leaves_what_another_has_prefetched(node):
+    file = put(node.sources / "large", 2 * MIB)
+    anns = node.get(ANN, file)
+    assert node.daemon.run("prefetch", "--all", file, uid=BEN).returncode == 0
+    node.daemon.wait_until_idle()
+
+    assert node.daemon.run("forget", "--unused-for=0", uid=ANN).returncode == 0
+
+    assert (anns.exists(), node.reasons()) == (False, {"large": {str(BEN): "idle"}})
+
+
 def test_an_unpacked_archive_is_listed_under_the_archives_path(node):
     member, archive = put(node.sources / "member", 1000), node.sources / "some.tar"
     with tarfile.open(archive, "w") as tar:
@@ -248,4 +259,5 @@ def test_an_unpacked_archive_is_listed_under_the_archives_path(node):
     files = json.loads(node.daemon.run("replicas", "--json", archive, uid=ANN).stdout)
 
     assert f"{archive} (unpacked, " in table
-    assert [file["path"] for file in files if file.get("unpacked")] == [str(archive)]
+    assert [file["archive"] for file in files if file["path"] != str(archive)] == [str(archive)]
+    assert "archive" not in files[0]

@@ -4,8 +4,8 @@ The queries spell ``Trust`` as numbers: 0 is DOUBTFUL, 1 WRITTEN and 2 DURABLE. 
 trusted only if its ``boot_id`` column has the id of this run of the daemon.
 
 Opening takes the same time for ten replicas or a million, because triggers maintain the totals.
-Everything but the pins can be rebuilt from the objects and their manifests (``index_rebuild``), so
-an unreadable index is replaced by an empty one that is not ``complete``.
+Everything but the pins and prefetches can be rebuilt from the objects and their manifests
+(``index_rebuild``), so an unreadable index is replaced by an empty one that is not ``complete``.
 
 The sign of ``last_used_s`` is a mark of ``claim_marks.py``.
 
@@ -26,6 +26,7 @@ from blake3 import blake3
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.database import Database
 from swarmcache.engine.store.index.outdated_marks import OutdatedMarks
+from swarmcache.engine.store.index.prefetch_marks import PrefetchMarks
 from swarmcache.engine.store.index.rows import (
     USERS_MAX,
     ListedReplica,
@@ -94,6 +95,7 @@ class CacheIndex:
             # Whether every object on the disk has a row.
             self.complete = bool(self._rows("SELECT complete FROM total")[0][0])
             self.outdated = OutdatedMarks(database)
+            self.prefetches = PrefetchMarks(database)
             stack.pop_all()
 
     def close(self) -> None:
@@ -380,6 +382,14 @@ class CacheIndex:
         query = "SELECT DISTINCT version_id, name FROM charged WHERE version_id IN ({})"
         for version_id, name in self._rows_among(query, version_ids):
             found[version_id] = (*found.get(version_id, ()), name)
+        return found
+
+    def users_of(self, version_ids: Sequence[VersionId]) -> dict[VersionId, tuple[str, ...]]:
+        """``charged``, and also the other users who have prefetched each replica."""
+        found = self.charged(version_ids)
+        for version_id, name in self.prefetches.among(version_ids):
+            if name not in (names := found.get(version_id, ())):
+                found[version_id] = (*names, name)
         return found
 
     def used_between(self, user: str, after_s: float, newest_s: float) -> tuple[int, int, int]:

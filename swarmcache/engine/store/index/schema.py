@@ -107,6 +107,23 @@ CREATE TRIGGER IF NOT EXISTS outdated_linked AFTER INSERT ON link BEGIN
 END;
 COMMIT;
 """
+
+# See ``prefetch_marks.py``. An earlier release can use an index that has this table.
+_PREFETCH_TABLE = """
+BEGIN;
+CREATE TABLE IF NOT EXISTS prefetch (
+    version_id BLOB NOT NULL,
+    name TEXT NOT NULL,
+    PRIMARY KEY (version_id, name)
+) WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS prefetched_removed AFTER DELETE ON replica BEGIN
+    DELETE FROM prefetch WHERE version_id = OLD.version_id;
+END;
+CREATE TRIGGER IF NOT EXISTS prefetched_linked AFTER INSERT ON link BEGIN
+    DELETE FROM prefetch WHERE version_id = NEW.version_id AND name = NEW.name;
+END;
+COMMIT;
+"""
 _ADD_CHARGE = """
     INSERT OR IGNORE INTO charge SELECT NEW.name, last_used_s, version_id, stored_bytes
     FROM replica WHERE version_id = NEW.version_id;
@@ -198,6 +215,9 @@ def prepare(connection: sqlite3.Connection, path: str) -> bool:
         connection.execute(
             "CREATE INDEX IF NOT EXISTS replica_by_state ON replica (mtime_ns, size_bytes)"
         )
+    with suppress(sqlite3.OperationalError):  # a daemon must start on a full disk, to make room
+        connection.executescript(_PREFETCH_TABLE)
+    connection.rollback()  # of a script that has failed midway
     return not version
 
 
