@@ -34,6 +34,13 @@ class Reader(Enum):
     JOB = auto()  # with a daemon of its own, which takes its settings from the job
 
 
+class InBucket(Enum):
+    """What a request names in a bucket."""
+
+    OBJECT = auto()
+    PREFIX = auto()
+
+
 @dataclass(frozen=True)
 class Kept:
     """The bytes that cannot be evicted, by reason.
@@ -66,6 +73,7 @@ class Refusal:
     is_growing: bool = False
     is_for_small_files: bool = False  # of a directory, which cannot be spread over disks
     has_several_disks: bool = False
+    in_bucket: InBucket | None = None
     kept: Kept = field(default_factory=Kept)
 
     @property
@@ -99,6 +107,7 @@ _MORE_ROOM = {
         Limit.DISK: "name a larger disk with --cache-dir",
     },
 }
+ITERATE = "use swarmcache.iter_files in Python"
 _WAIT = "try again later"
 _PASSING = (Use.CLAIMED, Use.HELD, Use.IN_USE, Use.YOUNG, Use.ADDED, Use.UNFINISHED)
 _RELEASE = "let your job release copies (rm, iter_files)"
@@ -134,6 +143,13 @@ def _are_own_pins(refusal: Refusal) -> bool:
 
     are_enough = 0 < refusal.size_bytes - refusal.room_bytes <= kept.own_pinned_bytes
     return are_enough or 2 * kept.own_pinned_bytes > kept.sizes[Use.PINNED]
+
+
+def _needs_iterator(refusal: Refusal) -> bool:
+    """Whether the reader wants more of a bucket at once than fits. A job has no original of it."""
+    if refusal.in_bucket is InBucket.OBJECT:
+        return refusal.obstacle in (Use.HELD, Use.YOUNG)  # as the objects before it are
+    return refusal.in_bucket is InBucket.PREFIX
 
 
 def _problem(refusal: Refusal) -> str:
@@ -177,8 +193,10 @@ def _phrase(use: Use, refusal: Refusal) -> str:
 
 
 def _remedy(refusal: Refusal) -> str:
-    """The first that applies: free one's own copies, wait as a plain user, or get more room."""
+    """The first that applies: iterate, free one's own copies, wait, or get more room."""
     use, reader = refusal.obstacle, refusal.reader
+    if _needs_iterator(refusal):
+        return ITERATE
     if _is_own_jobs(refusal):
         return _RELEASE
 

@@ -28,8 +28,9 @@ from enum import Enum
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.object_files import INODES_PER_COPY
 from swarmcache.engine.logic.eviction import Shares
-from swarmcache.engine.logic.refusals import Limit, Reader, Refusal, Refused
+from swarmcache.engine.logic.refusals import InBucket, Limit, Reader, Refusal, Refused
 from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.wire.relay import is_bucket_path
 from swarmcache.errors import NoSpace
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.values.ids import VersionId
@@ -409,6 +410,7 @@ class SpaceAccount:
             is_too_large,
             is_growing=demand.taken_bytes > 0,
             has_several_disks=self.is_one_of_several,
+            in_bucket=_in_bucket(demand.version),
         )
 
     def _reader(self, user: str) -> Reader:
@@ -505,6 +507,13 @@ class SpaceAccount:
             )
         except FileNotFoundError:
             return 0  # just committed, so fully written
+
+
+def _in_bucket(version: FileVersion) -> InBucket | None:
+    """What the version of a demand names in a bucket. That of a directory has no size."""
+    if not is_bucket_path(version.path):
+        return None
+    return InBucket.OBJECT if version.size_bytes else InBucket.PREFIX
 
 
 def allocated_bytes(status: os.stat_result) -> int:

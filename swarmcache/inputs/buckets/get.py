@@ -36,11 +36,6 @@ PREFIXES_IN_FLIGHT = 8
 ATTEMPTS_MAX = 3
 _GLOBS_NAMED_MAX = 5
 _TRANSIENT = (ReasonCode.STALLED, ReasonCode.SOURCE_FAILED)
-_NO_ROOM = "; to read more objects than the cache holds, use swarmcache.iter_files in Python"
-_ADVICE = {
-    ReasonCode.NO_SPACE: _NO_ROOM,
-    ReasonCode.USER_LIMIT: _NO_ROOM,
-}
 
 
 def get_with_urls(request: Request, stage: Stage) -> Iterator[Answer]:
@@ -199,5 +194,4 @@ def _settled(request: Request, answer: Answer, *, is_object: bool) -> Answer:
     if url.failure is not None:
         answer = NoCopy.of(url, url.failure)
 
-    reason = answer.reason + _ADVICE.get(answer.reason_code, "")
-    return NoCopy(url, url, usable=False, reason=reason, reason_code=answer.reason_code)
+    return NoCopy(url, url, usable=False, reason=answer.reason, reason_code=answer.reason_code)

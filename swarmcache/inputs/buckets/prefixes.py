@@ -12,6 +12,7 @@ from swarmcache.directories.client.trees import Work
 from swarmcache.directories.logic.scan_limits import THREADS_REMOTE
 from swarmcache.engine.client.workers import TaskGroup
 from swarmcache.engine.logic.further_requests import SLOW_SMALL_MAX, SMALL_PER_REQUEST, SlowRequests
+from swarmcache.engine.logic.refusals import ITERATE
 from swarmcache.engine.wire.directories import EntryUnreadable, Scan
 from swarmcache.engine.wire.relay import Claim, ObjectVersion
 from swarmcache.engine.wire.snapshot import ENTRIES_MAX, Entry, Kind, Snapshot, encode_snapshot
@@ -236,6 +237,7 @@ class Inventory:
             raise NotCached(
                 f"its first {self._count:,} objects have {rounded_size(self._size_bytes)},"
                 f" but the cache's disks hold only {rounded_size(capacity_bytes)}",
+                remedy=ITERATE,
                 reason_code=ReasonCode.NO_SPACE,
             )
 

@@ -135,7 +135,7 @@ def test_a_listing_beyond_the_size_of_the_disks_is_a_lack_of_room(bucket, client
     store(bucket, "lake/", dict.fromkeys("abcd", b"x"))
     bucket.page_size = 2
 
-    with pytest.raises(NotCached, match="its first 2 objects") as raised:
+    with pytest.raises(NotCached, match=r"its first 2 objects.*iter_files") as raised:
         client.get(bucket.url("lake/"))
 
     assert raised.value.reason_code == ReasonCode.NO_SPACE

@@ -6,7 +6,15 @@ from itertools import product
 
 import pytest
 
-from swarmcache.engine.logic.refusals import Kept, Limit, Reader, Refusal, Refused, words_for_mounts
+from swarmcache.engine.logic.refusals import (
+    InBucket,
+    Kept,
+    Limit,
+    Reader,
+    Refusal,
+    Refused,
+    words_for_mounts,
+)
 from swarmcache.values.usage import PHRASES, Use
 
 MIB = 1 << 20
@@ -34,6 +42,12 @@ def test_each_has_a_remedy_and_its_line_is_under_200_characters():
     for error in map(Refused, all_refusals()):
         assert error.remedy
         assert len(f"swarmcache: '': {error}; using the original path") < 200, error
+
+
+def test_the_line_of_a_url_is_as_short():
+    for refusal, in_bucket in product(all_refusals(), InBucket):
+        error = Refused(replace(refusal, in_bucket=in_bucket))
+        assert len(f"swarmcache: '' is not cached: {error}") < 200, error
 
 
 def test_the_line_of_a_mount_is_as_short_and_never_asks_for_a_release():

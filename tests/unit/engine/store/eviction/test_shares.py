@@ -23,6 +23,7 @@ from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.space import Demand
 from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.system.files.disk_calls import Stamp
+from swarmcache.values.locations import BUCKETS_ROOT
 from tests.support.directories.cached_trees import MIB, Tree
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, fill, make_old
 from tests.support.engine.store.shares import ANN, BEN, CY, FILE_BYTES, SIZE_BYTES, Node, file
@@ -380,3 +381,16 @@ def test_an_archive_is_not_told_to_wait_for_its_own_extraction(node: Node, limit
     with pytest.raises(NoSpace, match="are being fetched"):
         node.cache.begin(other, CHUNK_BYTES, ANN.name)
     build.abort()
+
+
+def test_iter_files_is_the_remedy_for_a_prefix_but_not_for_one_large_object(node: Node) -> None:
+    node.open(4)
+    large, _ = a_file(MIB, BUCKETS_ROOT + b"/host/data/large")
+
+    with pytest.raises(NoSpace, match="leaves") as of_object:
+        node.cache.begin(large, CHUNK_BYTES, ANN.name)
+    with pytest.raises(NoSpace, match="leaves") as of_prefix:
+        Tree(f"{BUCKETS_ROOT.decode()}/host/data/set", {"a": bytes(MIB)}, user=ANN).get(node.cache)
+
+    assert "iter_files" not in of_object.value.remedy
+    assert "iter_files" in of_prefix.value.remedy
