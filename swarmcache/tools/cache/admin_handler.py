@@ -124,7 +124,11 @@ class AdminHandler:
         """This node's answer. Iterating raises LocalError."""
         if (caller := _caller_of(query)) is None:
             return self._answer(query)
-        return self._users.confined(caller.uid, caller.name, self._answer(query))
+
+        def answer_for(name: str) -> AsyncIterator[AdminPage]:
+            return self._answer(msgspec.structs.replace(query, users=[name]))
+
+        return self._users.confined(caller.uid, caller.name, answer_for)
 
     def _answer(self, query: AdminQuery) -> AsyncIterator[AdminPage]:
         match query:

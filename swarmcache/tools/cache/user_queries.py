@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 from swarmcache.disk import Cache
@@ -69,25 +69,29 @@ class UserQueries:
         return known.intersection(addresses)
 
     async def confined(
-        self, uid: int, name: str, pages: AsyncIterator[AdminPage]
+        self, uid: int, name: str, answer: Callable[[str], AsyncIterator[AdminPage]]
     ) -> AsyncIterator[AdminPage]:
-        """This node's ``pages`` for a user, while the allowance lasts. Raises QueryRefused."""
+        """This node's ``answer`` for each name that a user has here, while the allowance lasts.
+
+        Raises QueryRefused.
+        """
         context = self._context
         self._allowances.charge(uid, QUERY_COST_S, now_s())
         try:
             async with self._turn(uid):
-                is_same = await context.on_disk(is_same_user, context.cache, uid, name)
-            if not is_same:
+                names = await context.on_disk(names_here, context.cache, uid, name)
+            if not names:
                 raise QueryRefused(
                     f"{name} is not the user with uid {uid} there: run this command on that node"
                 )
 
-            while True:
-                async with self._turn(uid):
-                    page = await anext(pages, None)
-                if page is None:
-                    return
-                yield without_others(page)
+            for pages in map(answer, names):
+                while True:
+                    async with self._turn(uid):
+                        page = await anext(pages, None)
+                    if page is None:
+                        break
+                    yield without_others(page)
         except QueryRefused:
             raise
         except LocalError as error:  # its text may have the path of another user's copy
@@ -106,6 +110,18 @@ class UserQueries:
                 self._allowances.charge(uid, now_s() - began_s, now_s())
 
 
+def names_here(cache: Cache, uid: int, name: str) -> list[str]:
+    """The names under which this node may have a caller's copies; none if it must refuse.
+
+    A node that cannot resolve a uid files copies under its digits. Blocks. Raises LocalError.
+    """
+    if not is_same_user(cache, uid, name):
+        return []
+    digits = str(uid)
+    has_both = digits != name and cache.user_named(digits).uid == uid
+    return [digits, name] if has_both else [name]
+
+
 def is_same_user(cache: Cache, uid: int, name: str) -> bool:
     """Whether this node gives the name and the uid of a caller to one user, or knows neither.
 
@@ -115,4 +131,8 @@ def is_same_user(cache: Cache, uid: int, name: str) -> bool:
     uid_here = cache.user_named(name).uid
     if uid_here != -1:
         return uid_here == uid
-    return cache.user_named(user_name(uid)).uid == -1
+
+    name_here = user_name(uid)
+    owner_uid = cache.user_named(name_here).uid
+    is_only_a_number = name_here == str(uid) and owner_uid == uid
+    return owner_uid == -1 or is_only_a_number

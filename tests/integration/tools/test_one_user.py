@@ -11,6 +11,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from swarmcache.engine.client.daemon_client import BaseClient
+from swarmcache.engine.wire.control import ForgetReplicas, SurveyReplicas
+from swarmcache.tools.status.node_queries import through_daemon
 from swarmcache.values.locations import OUTPUTS_DIRECTORY
 from testbed.fork_server import Forked
 from tests.support.disk_helpers import needs_root
@@ -246,6 +249,25 @@ def test_a_users_forget_leaves_what_another_has_prefetched(node):
     assert node.daemon.run("forget", "--unused-for=0", uid=ANN).returncode == 0
 
     assert (anns.exists(), node.reasons()) == (False, {"large": {str(BEN): "idle"}})
+
+
+def test_a_node_without_the_users_account_serves_the_copies_under_the_uid(node, source):
+    anns = node.get(ANN, source)
+    node.get(BEN, put(node.sources / "secret", 1000))
+    node.daemon.wait_until_idle()
+    as_relayed = {"users": ["only-on-the-login-node"], "caller_uid": ANN}
+
+    def ask(query):
+        replies = []
+        with BaseClient(node.daemon.socket, None) as client:
+            through_daemon(client)([client.status()["node"]["address"]], query, replies.append)
+        return replies
+
+    listed = str(ask(SurveyReplicas(**as_relayed)))
+    ask(ForgetReplicas(unused_s=0.0, **as_relayed))
+
+    assert (str(source) in listed, "secret" in listed) == (True, False)
+    assert (anns.exists(), list(node.reasons())) == (False, ["secret"])
 
 
 def test_an_unpacked_archive_is_listed_under_the_archives_path(node):

@@ -191,6 +191,7 @@ def test_a_caller_sees_no_directory_pin_or_use_of_another(open_cache, monkeypatc
     [
         (ANN.uid, ANN.name, True),
         (ANN.uid + 1, "unknown-on-this-node", True),
+        (ANN.uid, "unknown-on-this-node", True),
         (ANN.uid + 1, ANN.name, False),
         (ME.uid, ANN.name, False),
         (ME.uid, "unknown-on-this-node", False),

@@ -19,7 +19,7 @@ ANN = User(os.geteuid() + 1001, "ann")
 
 
 def context():
-    made = Mock(gossip=None, on_disk=AsyncMock(return_value=True))
+    made = Mock(gossip=None, on_disk=AsyncMock(return_value=[ANN.name]))
     made.address.node = "here:1"
     made.pending.cluster_status = AsyncMock(return_value=({"nodes": [{"node": "there:1"}]}, ""))
     return made
@@ -59,7 +59,8 @@ def test_a_query_about_others_is_refused(query):
 
 def answer(pages):
     async def collect():
-        return [page async for page in UserQueries(context()).confined(ANN.uid, ANN.name, pages)]
+        confined = UserQueries(context()).confined(ANN.uid, ANN.name, lambda _: pages)
+        return [page async for page in confined]
 
     return asyncio.run(collect())
 
