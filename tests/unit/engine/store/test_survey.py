@@ -132,6 +132,21 @@ def test_a_prefetched_directory_counts_each_file_once(open_cache, has_large, pat
     assert [each.files for each in listed] == [dropped] == [files if has_large else files - 1]
 
 
+@pytest.mark.parametrize("users", [(ME, ANN), (ANN, ME)], ids=["first", "second"])
+def test_each_user_can_forget_a_directory_that_two_have_prefetched(open_cache, users):
+    cache = open_cache()
+    for user in (ME, ANN):
+        stage(cache, Tree("/nfs/set", FILES, user=user))
+        prefetch_file(cache, b"/nfs/set/sub/large", LARGE, user)
+
+    for user in users:
+        assert [each.files for each in survey(cache, caller=user)] == [3]
+        pages = list(cache.forget(matcher([]), 0.0, user=user))
+        assert (sum(page.dropped for page in pages), survey(cache, caller=user)) == (3, [])
+        assert not any(page.kept for page in pages)
+    assert survey(cache) == []
+
+
 def test_forget_names_a_young_prefetched_directory_once(open_cache):
     cache = open_cache(min_age_s=3600.0)
     stage(cache, Tree("/nfs/set", FILES))
