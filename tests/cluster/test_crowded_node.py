@@ -22,7 +22,7 @@ STAY = "echo filled >&2; exec sleep 1000"
 WAYS = {
     "claimed": (f'swarmcache get --strict "$0"; {STAY}', True),
     "pinned": (f'swarmcache get --strict "$0"; swarmcache pin "$0"; {STAY}', True),
-    "added": (f'{WRITE}"$(swarmcache get --strict "$1")/features"; {STAY}', True),
+    "added": (f'{WRITE}"$(swarmcache get --strict "$1")/features"; {STAY}', False),
     "unfinished": (f'swarmcache get --timeout 1 "$0"; {STAY}', True),
     "job_trees": (f"""swarmcache run --data D="$1" -- sh -c '{WRITE}"$D/new"; {STAY}'""", False),
     "outputs": (f'{WRITE}"$(cf -d "$1/result")"; {STAY}', False),

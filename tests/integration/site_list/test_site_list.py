@@ -59,7 +59,7 @@ def test_a_head_without_a_daemon_sees_a_gap_and_a_full_disk(site):
         text = status()
         return all(re.search(pattern, text) for pattern in patterns)
 
-    gap = (r"2\.0 ?MiB +1 of 2 nodes", "is not on .*max_usage", "connected +full")
+    gap = (r"2\.0 ?MiB +1 of 2 nodes", "is not on .*max_usage", "connected +cache full")
     wait_until(lambda: shows(*gap), PATIENCE_S, "the gap")
 
     site.daemons.tracker.kill()

@@ -307,7 +307,7 @@ def test_a_download_is_removed_once_no_client_waits(local: LocalDaemons, sources
 
         for path in (file, sources):
             refused = node.run("rm", path)
-            assert refused.returncode == 1
+            assert refused.returncode == 0, "it stays for another job of this user"
             assert refused.stderr.decode() == (
                 f"swarmcache: '{file}': it is being fetched, and was left alone\n"
             )
@@ -625,7 +625,9 @@ def test_every_commands_help_documents_its_exit_codes() -> None:
         assert b"Exit code" in done.stdout
 
 
-FILE = FileListed(b"/nfs/f", "ab" * 32, 10, 1.0, 1.0, [b"/c/u/nfs/f"], [], True, True, 3)
+FILE = FileListed(
+    b"/nfs/f", "ab" * 32, 10, 1.0, 1.0, [b"/c/u/nfs/f"], [], True, True, 3, reason="in_use"
+)
 
 
 def ask(daemon: ScriptedDaemon, *arguments: str | bytes) -> subprocess.CompletedProcess[bytes]:

@@ -108,7 +108,7 @@ END;
 COMMIT;
 """
 
-# See ``prefetch_marks.py``. An earlier release can use an index that has this table.
+# See ``prefetch_marks.py``. Each start adds it if it is missing, so it needs no schema number.
 _PREFETCH_TABLE = """
 BEGIN;
 CREATE TABLE IF NOT EXISTS prefetch (
