@@ -35,8 +35,9 @@ log = logging.getLogger(__name__)
 READ_MAX_S = 1.0
 # Once a process of a user is stuck, others often are too, such as all workers of a data loader.
 FURTHER_READ_MAX_S = 0.1
-# A pass that gets no further for this long is left to its thread.
-STALL_S = 0.1
+# A pass that gets no further for this long is left to its thread. On a crowded node a thread can
+# wait a good part of that for a core, and each false alarm repeats a read.
+STALL_S = READ_MAX_S
 # Each keeps two threads. Beyond this number, none of that user's processes is read.
 STUCK_PER_USER_MAX = 64
 

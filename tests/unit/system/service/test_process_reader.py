@@ -51,6 +51,7 @@ def node(monkeypatch, tmp_path):
         real_submit = node.reader._threads.submit
         monkeypatch.setattr(node.reader._threads, "submit", submit)
         monkeypatch.setattr(ProcessReader, "_limit_s", short_only_if_stuck)
+        monkeypatch.setattr(process_reader, "STALL_S", 0.05)
         monkeypatch.setattr(procfs, "read_file", read)
         monkeypatch.setattr(procfs, "process_ids", lambda: node.pids)
         stack.enter_context(procfs.reading_memory_with(node.reader))
