@@ -76,7 +76,7 @@ class UserQueries:
         Raises QueryRefused.
         """
         context = self._context
-        self._allowances.charge(uid, QUERY_COST_S, now_s())
+        self._allowances.check(uid, now_s())  # a refused query costs nothing
         try:
             async with self._turn(uid):
                 names = await context.on_disk(names_here, context.cache, uid, name)
@@ -97,6 +97,8 @@ class UserQueries:
         except LocalError as error:  # its text may have the path of another user's copy
             log.warning("cannot answer the query of %s: %s", name, error)
             raise QueryRefused("its cache has failed; the daemon's log has the cause") from error
+        finally:
+            self._allowances.charge(uid, QUERY_COST_S, now_s())
 
     @asynccontextmanager
     async def _turn(self, uid: int) -> AsyncIterator[None]:

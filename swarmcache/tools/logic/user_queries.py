@@ -81,8 +81,9 @@ class Allowances:
     def check(self, uid: int, now_s: float) -> None:
         """Raise QueryRefused if a user's allowance is used up."""
         full_in_s = self._full_at_s.get(uid, now_s) - now_s
-        if full_in_s * REFILL_RATE >= ALLOWANCE_S:
+        wait_s = full_in_s - ALLOWANCE_S / REFILL_RATE
+        if wait_s >= 0:
             raise QueryRefused(
-                f"your queries have used up their {ALLOWANCE_S:g} s of the daemon's time, which"
-                f" return within {math.ceil(full_in_s / 60)} min: wait, or use ls and rm there"
+                f"your queries have used up their {ALLOWANCE_S:g} s of the daemon's time:"
+                f" try again in {math.floor(wait_s) + 1} s, or use ls and rm there"
             )

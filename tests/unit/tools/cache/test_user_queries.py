@@ -89,6 +89,19 @@ def test_a_long_query_ends_with_the_allowance(monkeypatch):
     assert len(worked_s) == 11
 
 
+async def test_refused_queries_do_not_delay_the_refill(monkeypatch):
+    clock_s = [0.0]
+    monkeypatch.setattr("swarmcache.tools.cache.user_queries.now_s", lambda: clock_s[0])
+    queries = UserQueries(context())
+    queries._allowances.charge(ANN.uid, rules.ALLOWANCE_S + 1, 0.0)
+
+    for _ in range(10):
+        with pytest.raises(QueryRefused, match="try again in 21 s"):
+            await anext(queries.confined(ANN.uid, ANN.name, Mock()))
+
+    queries._allowances.check(ANN.uid, 21.0)
+
+
 def test_an_allowance_is_per_user_and_refills_only_to_its_size():
     allowances, later_s = Allowances(), 1e6
     for now_s in (0.0, later_s):
