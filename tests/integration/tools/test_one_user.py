@@ -121,7 +121,7 @@ def test_a_directory_that_another_user_has_pinned_stays(node, part):
     put(node.sources / "set/small", 1000)
     anns = node.get(ANN, node.sources / "set")
     node.pin(None, anns)
-    assert node.reasons() == {"small": {str(ANN): "idle", "root": "pinned"}}
+    assert node.reasons() == {"small": {str(ANN): "pinned", "root": "pinned"}}
 
     code, said = node.forget("--force", f"--user={ANN}", node.sources / "set" / part)
 
