@@ -6,7 +6,7 @@ and the next job gets the new version. samtools would trust the old index, and p
 Only ``INDEX_SUFFIXES`` count. Any other file, such as ``last.pt.scores``, may be a job's result.
 
 A later copy need not have other bytes: ``chmod`` or ``ln`` of the original makes a new version too,
-and a build makes an alias anew. So a path's content is remembered before such a replacement.
+and a build makes an alias again. So a path's content is remembered before such a replacement.
 """
 
 from __future__ import annotations

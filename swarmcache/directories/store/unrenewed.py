@@ -1,7 +1,7 @@
 """The outdated copies on one disk that await their renewal, or whose renewal has failed.
 
 Example: a job has got ``graph`` and ``weights``, both change, and the new ``weights`` do not fit.
-The old copies stay for that job. Nobody may get a new ``graph`` beside them, so a request for it
+The old copies stay for that job. No job may get a new ``graph`` beside them, so a request for it
 checks its siblings again. ``labels`` has not changed since, so it still fits them, and is a hit.
 Where ctimes do not tell that, as after ``mv model.new model``, a note concerns all files beside it.
 

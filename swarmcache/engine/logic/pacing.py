@@ -48,7 +48,7 @@ class Pacing:
         self._current_s = began_s
 
     def is_due(self, state: Hashable, now_s: float) -> bool:
-        """Whether to measure although nobody has asked."""
+        """Whether to measure although no command has asked."""
         is_wanted = state != self._state or now_s >= self._ended_s + QUIET_PAUSE_S
         return is_wanted and now_s >= self._paid_until_s
 

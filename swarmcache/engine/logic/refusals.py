@@ -83,7 +83,7 @@ class Refusal:
         return largest[0][0] if largest and not self.is_too_large else None
 
 
-class Refused(NoSpace):
+class RefusedRequest(NoSpace):
     """The error for a ``refusal``."""
 
     def __init__(self, refusal: Refusal) -> None:

@@ -23,7 +23,7 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.single_files import link_download
 from swarmcache.engine.layout.manifest_files import SUFFIX, encode_header, encode_manifest
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.logic.refusals import Limit, Refused
+from swarmcache.engine.logic.refusals import Limit, RefusedRequest
 from swarmcache.engine.store.downloads.file_batch import FileBatch
 from swarmcache.engine.store.downloads.partial import (
     HOLE_MIN_BYTES,
@@ -157,8 +157,8 @@ class PartialStore:
                     raise
                 if wanted.user:
                     self._store.hooks.refused_s[wanted.user] = time.monotonic()
-                if isinstance(reason, Refused) and refusal.__cause__ is not None:  # ENOSPC
-                    raise Refused(replace(reason.refusal, limit=Limit.DISK)) from reason
+                if isinstance(reason, RefusedRequest) and refusal.__cause__ is not None:  # ENOSPC
+                    raise RefusedRequest(replace(reason.refusal, limit=Limit.DISK)) from reason
                 raise
             finally:
                 self.account.evicting_for = None
@@ -430,14 +430,14 @@ class PartialStore:
         if (over_bytes := account.over_user_limit(demand)) <= 0:
             return
         if demand.charged_bytes > (account.user_max_bytes(demand.user) or 0):
-            raise Refused(account.refusal_at_user_limit(demand))
+            raise RefusedRequest(account.refusal_at_user_limit(demand))
         outdated = self._store.other_versions(demand.version)
         if (missing_bytes := account.missing_bytes(demand)[0] - over_bytes) > 0:
             rest = replace(demand, size_bytes=demand.size_bytes - over_bytes)
             spare_bytes = estimates.spare_bytes() + estimates.outdated_bytes(outdated)
             if missing_bytes > spare_bytes + estimates.yielded_bytes(rest):  # so evict none in vain
                 search = Search(self._registry, measure=account.missing_bytes(demand)[1])
-                raise Refused(evictor.refusal(demand, search))
+                raise RefusedRequest(evictor.refusal(demand, search))
         evictor.lower_charge(demand, over_bytes, outdated)
 
     def _free_space(self, demand: Demand, refusal: NoSpace) -> None:

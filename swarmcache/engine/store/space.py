@@ -28,7 +28,7 @@ from enum import Enum
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.object_files import INODES_PER_COPY
 from swarmcache.engine.logic.eviction import Shares
-from swarmcache.engine.logic.refusals import InBucket, Limit, Reader, Refusal, Refused
+from swarmcache.engine.logic.refusals import InBucket, Limit, Reader, Refusal, RefusedRequest
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.wire.relay import is_bucket_path
 from swarmcache.errors import NoSpace
@@ -353,11 +353,11 @@ class SpaceAccount:
     def check(self, demand: Demand) -> None:
         """Raise NoSpace if the limits do not allow ``demand``. Needs the lock."""
         if self.over_user_limit(demand) > 0:
-            raise Refused(self.refusal_at_user_limit(demand))
+            raise RefusedRequest(self.refusal_at_user_limit(demand))
         if demand.size_bytes > max(0, min(self._rooms_bytes(demand.version))):
-            raise Refused(self.refusal_of_bytes(demand))
+            raise RefusedRequest(self.refusal_of_bytes(demand))
         if demand.files and min(self._rooms_inodes(demand)) < 0:
-            raise Refused(self.refusal_of_inodes(demand))
+            raise RefusedRequest(self.refusal_of_inodes(demand))
 
     def refusal_at_user_limit(self, demand: Demand) -> Refusal:
         """The refusal of a demand that ``over_user_limit`` does not allow. Raises LocalError."""

@@ -72,7 +72,7 @@ class Survey:
         stays = Stays(disk.registry, disk.store.newest_evictable_s()).why(copies, in_use)
         for key, cached in copies.items():
             owner, stay = cached.record.user, stays[key]
-            # Unlike a link to a file, a directory stays for its owner whoever keeps it.
+            # Unlike a link to a file, a directory stays for its owner if any user keeps it.
             self._of_directories[key] = [_kept_for(owner, stay), *self._keeping(stay, [owner])]
             for version_id in list(cached.kept):
                 self._through_directories[version_id] += self._of_directories[key]

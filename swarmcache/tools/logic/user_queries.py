@@ -27,7 +27,7 @@ QUERY_COST_S = 0.5  # besides the measured time, for the sweep and other work th
 RELAY_COST_S = 0.002  # per node that a daemon calls
 OF_USER_MAX = 2  # at once on one daemon
 OF_ALL_MAX = 32
-SOMEONE_ELSE = "an admin or the site list"  # nobody else can pin a user's directory
+SOMEONE_ELSE = "an admin or the site list"  # only they can pin a user's directory
 
 
 class QueryRefused(LocalError):

@@ -41,7 +41,7 @@ class Question(NamedTuple):
 class KeptDirectories(NamedTuple):
     """``sizes`` are to be added to those of the index. They cover the replicas in ``replicas``.
 
-    ``pinned_bytes``: by uid, the directories that nobody else has pinned.
+    ``pinned_bytes``: by uid, the directories that no other user has pinned.
     """
 
     sizes: Counter[Use]

@@ -46,7 +46,7 @@ class PrefetchMarks:
     def withdraw(self, version_id: VersionId, name: str) -> None:
         """End the mark and the charge of a user who has no link to a replica.
 
-        If nobody is charged then, another user who has prefetched it is, so that it counts against
+        If no user is charged then, another user who has prefetched it is, so that it counts against
         someone's limit.
         """
         with self._database.transaction() as connection:

@@ -12,7 +12,7 @@ from swarmcache.engine.logic.refusals import (
     Limit,
     Reader,
     Refusal,
-    Refused,
+    RefusedRequest,
     words_for_mounts,
 )
 from swarmcache.values.usage import PHRASES, Use
@@ -39,14 +39,14 @@ def all_refusals():
 
 
 def test_each_has_a_remedy_and_its_line_is_under_200_characters():
-    for error in map(Refused, all_refusals()):
+    for error in map(RefusedRequest, all_refusals()):
         assert error.remedy
         assert len(f"swarmcache: '': {error}; using the original path") < 200, error
 
 
 def test_the_line_of_a_url_is_as_short():
     for refusal, in_bucket in product(all_refusals(), InBucket):
-        error = Refused(replace(refusal, in_bucket=in_bucket))
+        error = RefusedRequest(replace(refusal, in_bucket=in_bucket))
         assert len(f"swarmcache: '' is not cached: {error}") < 200, error
 
 
@@ -60,7 +60,7 @@ def test_the_line_of_a_mount_is_as_short_and_never_asks_for_a_release():
 def test_a_plain_user_is_never_told_to_change_a_setting_or_to_remove_what_others_have():
     for refusal in all_refusals():
         if refusal.reader is Reader.USER:
-            remedy = Refused(refusal).remedy
+            remedy = RefusedRequest(refusal).remedy
             assert not any(word in remedy for word in ("cache.", "$", "--cache-dir"))
             if refusal.limit is not Limit.PER_USER and not refusal.kept.own_claimed_bytes:
                 assert remedy in ("try again later", "ask the admin for more room")
@@ -69,7 +69,7 @@ def test_a_plain_user_is_never_told_to_change_a_setting_or_to_remove_what_others
 def test_only_the_largest_reason_is_named():
     kept = Kept(Counter({Use.PINNED: MIB, Use.CLAIMED: 40 * MIB}))
 
-    assert str(Refused(replace(PLAIN, kept=kept))) == (
+    assert str(RefusedRequest(replace(PLAIN, kept=kept))) == (
         "not enough free space: /data needs 24.0 MiB, but 40.0 MiB are claimed by running jobs:"
         " try again later"
     )
@@ -86,7 +86,7 @@ def test_only_the_largest_reason_is_named():
 def test_a_request_that_alone_exceeds_a_limit_names_it(reader, remedy):
     kept = Kept(Counter({Use.PINNED: MIB}))
 
-    error = Refused(replace(PLAIN, reader=reader, is_too_large=True, kept=kept))
+    error = RefusedRequest(replace(PLAIN, reader=reader, is_too_large=True, kept=kept))
 
     assert str(error).endswith(f"but cache.max_usage leaves 16.0 MiB: {remedy}")
 
@@ -103,6 +103,6 @@ def test_a_request_that_alone_exceeds_a_limit_names_it(reader, remedy):
 def test_unpin_is_named_only_if_the_readers_own_pins_matter(reader, own_mib, size_mib, remedy):
     kept = Kept(Counter({Use.PINNED: 40 * MIB}), own_pinned_bytes=own_mib * MIB)
 
-    error = Refused(replace(PLAIN, size_bytes=size_mib * MIB, reader=reader, kept=kept))
+    error = RefusedRequest(replace(PLAIN, size_bytes=size_mib * MIB, reader=reader, kept=kept))
 
     assert error.remedy == remedy

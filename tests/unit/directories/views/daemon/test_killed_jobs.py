@@ -12,7 +12,7 @@ import pytest
 from swarmcache.directories.records.written import Role, roles_in
 from swarmcache.directories.views.daemon.merging import Merge
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.logic.refusals import Kept, Limit, Reader, Refusal, Refused
+from swarmcache.engine.logic.refusals import Kept, Limit, Reader, Refusal, RefusedRequest
 from swarmcache.errors import LocalError
 from swarmcache.values.usage import Use
 from swarmcache.values.views import TOLD_MARK, killed_name
@@ -63,7 +63,7 @@ def test_a_refusal_for_their_room_says_how_to_find_them(open_cache):
     tidy(job)
 
     kept = Kept(Counter({Use.JOB_TREES: job.charge_bytes()}))
-    text = str(Refused(Refusal("/file", 1, Limit.MAX_USAGE, 0, Reader.ADMIN, kept=kept)))
+    text = str(RefusedRequest(Refusal("/file", 1, Limit.MAX_USAGE, 0, Reader.ADMIN, kept=kept)))
 
     assert "killed jobs" in text and "swarmcache ls" in text
 
