@@ -65,10 +65,6 @@ class Pacing:
         pause_from_s = min(max(self._paid_until_s, now_s - QUIET_PAUSE_S), now_s)
         self._paid_until_s = pause_from_s + self._pause_factor * cost_s
 
-    def note_change(self) -> None:
-        """Count it as a change although the state is the same."""
-        self._state = object()
-
     def invalidate(self) -> None:
         """Make a measurement due, whatever the last ones have cost."""
         self._ended_s = self._paid_until_s = -math.inf

@@ -49,7 +49,6 @@ class UsageMeter:
         self.latest = UsageByUser()
         self._sightings: Sightings | None = None
         self._sighted_s = 0.0
-        self._has_old_sightings = False  # ``latest`` is newer than its look into /proc
         self._walk = _Repeated(context, loose_state_of, self._count_loose, WALK_PAUSE_FACTOR)
         self._sum = _Repeated(context, state_of, self._add_up, PAUSE_FACTOR)
 
@@ -77,8 +76,6 @@ class UsageMeter:
             await asyncio.sleep(POLL_S)
             await self._walk.begin_if_due()
             self._drop_sightings_after(SIGHTINGS_FACTOR)
-            if self._has_old_sightings and self._sightings is None:
-                self._sum.pacing.note_change()
             await self._sum.begin_if_due()
 
     def _drop_sightings_after(self, factor: float) -> None:
@@ -99,7 +96,6 @@ class UsageMeter:
             return usage, procfs.thread_cpu_s() - sightings.cpu_s - began_s
 
         self.latest, cpu_s = await context.on_all_disks(measure, pool=context.threads.query)
-        self._has_old_sightings = is_shared
         if not is_shared:
             self._sightings, self._sighted_s = sightings, now_s()
         self._on_measured()

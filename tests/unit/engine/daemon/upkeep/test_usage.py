@@ -101,13 +101,16 @@ async def test_the_cache_is_measured_again_only_after_a_change_or_on_request(cac
         assert len(cache.reported) == 3
 
 
-async def test_changes_share_a_costly_look_at_the_processes_which_is_made_up_for(cache):
+async def test_changes_share_a_costly_look_at_the_processes_whose_expiry_is_no_change(cache):
     cache.look_s = 0.5
     async with watching(cache):
         await counts_after_some_looks(cache)
         cache.state += 1
         await counts_after_some_looks(cache)
         cache.now_s += 150
+        await counts_after_some_looks(cache)
+        assert len(cache.measured) == 2
+        cache.state += 1
         await counts_after_some_looks(cache)
 
     first, after_the_change, later = cache.measured
