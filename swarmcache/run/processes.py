@@ -15,6 +15,7 @@ from swarmcache.run import code_archive
 from swarmcache.run.logic.protocol import PROTOCOL, Exited, OtherVersion, encode
 from swarmcache.system.libc import libc
 from swarmcache.system.library_path import python_command
+from swarmcache.system.version import software_version
 from swarmcache.values.protocol_numbers import UNNUMBERED, describe_release
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
@@ -147,8 +148,6 @@ def agent_command() -> list[str]:
 
 def refusal_of(node: OtherVersion) -> str:
     """Why a node with another protocol number takes no part, and the remedy."""
-    from swarmcache.system.version import software_version  # it is slow to import
-
     theirs = describe_release(node.version, node.protocol)
     ours = describe_release(software_version(), PROTOCOL)
     return f"it has {theirs}, but the host of run has {ours}: install the same release on all nodes"

@@ -1,16 +1,15 @@
-"""The version of the installed package."""
+"""The version of swarmcache. The build reads it from here (see ``pyproject.toml``).
 
-from importlib.metadata import PackageNotFoundError, version
+It is a constant, because ``importlib.metadata`` is slow to import and searches all of ``sys.path``.
+"""
+
+VERSION = "0.16.0"
 
 
 def software_version() -> str:
-    """Return the version, or an empty string when running from an uninstalled source tree."""
-    try:
-        return version("swarmcache")
-    except PackageNotFoundError:
-        return ""
+    return VERSION
 
 
 def version_line() -> str:
     """Return the text that ``--version`` prints."""
-    return f"swarmcache {software_version() or '(not installed)'}"
+    return f"swarmcache {VERSION}"
