@@ -20,6 +20,7 @@ from functools import cached_property
 from typing import NamedTuple, Protocol
 
 from blake3 import blake3
+from msgspec import Struct
 
 from swarmcache.values.ids import Digest, VersionId
 
@@ -215,8 +216,7 @@ def origin_of(home: str, owner_uid: int) -> str:
     return f"{home} {owner_uid}" if owner_uid else home
 
 
-@dataclass(frozen=True, slots=True)
-class ChunkLayout:
+class ChunkLayout(Struct, frozen=True):
     """Where the chunks of a file of ``size_bytes`` begin and end. An empty file has no chunks."""
 
     size_bytes: int
@@ -250,8 +250,7 @@ class ChunkLayout:
         return total
 
 
-@dataclass(frozen=True, slots=True)
-class Manifest:
+class Manifest(Struct, frozen=True):
     """The digests of all chunks of one file version, in order."""
 
     layout: ChunkLayout
@@ -265,8 +264,7 @@ class Manifest:
         return Digest(hasher.digest())
 
 
-@dataclass(frozen=True, slots=True)
-class TinyFile:
+class TinyFile(Struct, frozen=True):
     """A whole file in memory."""
 
     version_id: VersionId

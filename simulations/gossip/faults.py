@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from simulations.gossip.cluster import GossipNode, Wire
 from simulations.gossip.scenarios import Run

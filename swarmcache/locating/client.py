@@ -13,9 +13,11 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmcache.directories.client.get import snapshot_of
 from swarmcache.directories.client.root import Root
@@ -62,8 +64,7 @@ REPLY_MAX_BYTES = 4 << 20
 OPENED_FILES_MAX = 1000
 
 
-@dataclass(frozen=True, slots=True)
-class Replica:
+class Replica(Struct, frozen=True):
     """A verified copy. ``node``: the host name. ``path``: the caller's path to the copy there.
 
     ``linked``: that path exists. If not, the user's next ``get`` on that node creates it without a
@@ -76,8 +77,7 @@ class Replica:
     linked: bool
 
 
-@dataclass(frozen=True, slots=True)
-class FileLocations:
+class FileLocations(Struct, frozen=True):
     """The locations of one file. ``path``: its real path.
 
     ``more``: the number of further holders that the tracker lists but that were not queried.
@@ -92,8 +92,7 @@ class FileLocations:
     readable: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class NodeBytes:
+class NodeBytes(Struct, frozen=True):
     """How many bytes of the requested files a node holds."""
 
     node: str
@@ -228,16 +227,14 @@ def _owner_of(directory: bytes) -> int | None:
         return None
 
 
-@dataclass(frozen=True)
-class Tree:
+class Tree(Struct, frozen=True):
     """A directory that the daemon handles as a whole."""
 
     root: Root
     snapshot: Snapshot
 
 
-@dataclass(frozen=True, slots=True)
-class Member:
+class Member(Struct, frozen=True):
     """A path that the user has named, directly or in a bundle.
 
     ``fault``: why it is no bundle, although it was declared one.
@@ -329,8 +326,7 @@ def _listed_files(directory: bytes, on_fault: Callable[[bytes, str], None]) -> I
 # --- the daemon ----------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class _Packed:
+class _Packed(Struct, frozen=True):
     """A small file that is located singly too. ``found``: the holders of its pack."""
 
     found: FileLocations

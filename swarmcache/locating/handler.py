@@ -15,9 +15,11 @@ import os
 from asyncio import Semaphore
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
+
+from msgspec import Struct
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.logic.site import SITE_UID
@@ -87,8 +89,7 @@ Places = list[ReplicaPlace | None]
 Result = TypeVar("Result")
 
 
-@dataclass(frozen=True, slots=True)
-class Sought:
+class Sought(Struct, frozen=True):
     """A replica to locate, and the source path and size under which it is reported."""
 
     version_id: VersionId

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import glob
 import os
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.engine.client.names import SELECTION_ADVICE
 from swarmcache.engine.client.threads import side_by_side
@@ -13,8 +14,7 @@ from swarmcache.values.globs import Globs, has_wildcard, literal_start
 from swarmcache.values.paths import is_below, with_ancestors
 
 
-@dataclass
-class _Argument:
+class _Argument(Struct):
     """The argument of one option, with the globs that it may mean."""
 
     option: str

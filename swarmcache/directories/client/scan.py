@@ -15,10 +15,10 @@ import os
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import chain, filterfalse, islice
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmcache.directories.client.listings import Listed, Listings
@@ -62,8 +62,7 @@ _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 DirectoryState = tuple[int, int, int]  # inode, mtime and ctime of a directory
 
 
-@dataclass(frozen=True, slots=True)
-class Region:
+class Region(Struct, frozen=True):
     """A real directory, and its name in the tree: the root, or the target of a link."""
 
     path: bytes

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Protocol
+
+from msgspec import Struct
 
 from swarmcache.directories.client.packs import PackReading, read_pack
 from swarmcache.directories.client.root import Root
@@ -20,8 +21,7 @@ from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.server_stat import matches
 
 
-@dataclass(frozen=True, slots=True)
-class Work:
+class Work(Struct, frozen=True):
     """The means of one task.
 
     ``gate`` waits until an operation may begin, and returns until when. ``step`` counts progress.

@@ -18,10 +18,10 @@ import struct
 import weakref
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
 from functools import partial
 
 import msgspec
+from msgspec import Struct
 
 from swarmcache.directories.logic import grants
 from swarmcache.directories.logic.grants import SILENCE_MAX_S, client_left
@@ -64,8 +64,7 @@ INBOX_BYTES = PACKS_IN_FLIGHT * READ_MAX_BYTES
 WARM_MAX = 1
 
 
-@dataclass(slots=True)
-class _Pending:
+class _Pending(Struct):
     """A task that awaits its reply.
 
     ``segment``: the encoded segment if the task is a ``ReadPack``, which only ``Grants`` ends.

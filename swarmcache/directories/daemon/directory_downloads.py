@@ -9,9 +9,8 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from swarmcache.directories.logic.request import DirectoryRequest
 from swarmcache.engine.logic.node.fetching import Fetching
@@ -26,8 +25,7 @@ class Arrived(Struct):
     from_file_server_bytes: int = 0
 
 
-@dataclass(eq=False)
-class ActiveRequest:
+class ActiveRequest(Struct, eq=False):
     """One request. ``missing``: the sizes of the large files still to come, by real path."""
 
     root: bytes

@@ -12,12 +12,13 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import chain
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from blake3 import blake3
+from msgspec import Struct
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.channel import ClientChannel
@@ -104,8 +105,7 @@ def _semaphores(count: int) -> dict[Hashable, asyncio.Semaphore]:
     return defaultdict(lambda: asyncio.Semaphore(count))
 
 
-@dataclass(frozen=True, slots=True)
-class RequestedDirectory:
+class RequestedDirectory(Struct, frozen=True):
     """The directory of a request. ``listing``: the copy's snapshot is wanted too.
 
     ``credentials``: those of its client. A prefetch from another node has none.

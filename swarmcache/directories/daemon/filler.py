@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass
 from functools import partial
 from itertools import count, groupby
 from typing import Any, NamedTuple
+
+from msgspec import Struct, field
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.channel import ClientChannel
@@ -59,8 +60,7 @@ class _WantedPack(NamedTuple):
         return self._replace(files=self.whole, version=self.of_whole)
 
 
-@dataclass(frozen=True)
-class Divider:
+class Divider(Struct, frozen=True):
     """Divides the segments that one build lacks, by what this node, the tracker and donors know.
 
     ``logic/subpacks.py`` has the rules.
@@ -191,8 +191,7 @@ def _divide(
     return divisions, partly_here
 
 
-@dataclass
-class Filler:
+class Filler(Struct):
     """Fills the segments of one build.
 
     ``wanted``: its packs, by number. ``channel``: the client, which reads from
@@ -211,9 +210,9 @@ class Filler:
     in_thread: Callable[..., Awaitable[Any]]
     downloading: set[VersionId]
     is_counted: bool
+    _unpacking: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def __post_init__(self) -> None:
-        self._unpacking = asyncio.Lock()
         file_workers().expect(sum(pack.files.pack_files for pack in self.wanted.values()))
 
     def remote(self) -> list[int]:

@@ -14,11 +14,11 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from dataclasses import dataclass, field
 from functools import partial as bind
 from typing import NamedTuple
 
 from blake3 import blake3
+from msgspec import Struct, field
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.served_packs import LocalPacks, PackGroupSource, ServedPacks
@@ -39,8 +39,7 @@ from swarmcache.values.ids import Digest, VersionId
 UNHASHED_MAX_BYTES = 64 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(Struct, frozen=True):
     """A verified pack, and where its bytes came from; see ``SegmentFilled``."""
 
     pack: Pack
@@ -75,8 +74,7 @@ Unpacker = Callable[[Delivery], Awaitable[list[VersionId]]]
 _Arrived = tuple[int, int, Pack]  # with its index in the group, and its offset in a buffer
 
 
-@dataclass(slots=True)
-class _Download:
+class _Download(Struct):
     """One group, for one request.
 
     ``arrivals``: the packs to unpack, and then None. ``ended``: the request takes no more.

@@ -108,6 +108,8 @@ class ServedPacks:
         layout = GroupLayout(size_bytes, pack_layout(size_bytes).chunk_size_bytes, ends, ends)
         return cls([version.version_id], layout, is_single=True)
 
+    buffers: MemberBuffers = field(init=False)
+
     def __post_init__(self) -> None:
         self.buffers = MemberBuffers(self.layout)
 

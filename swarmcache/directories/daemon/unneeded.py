@@ -13,11 +13,14 @@ Invariant: a request excludes no entry that another request has cached.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import stat
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field, replace
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmcache.directories.logic.layout import is_unneeded
 from swarmcache.directories.logic.revision import DirectoryQuota
@@ -34,8 +37,7 @@ from swarmcache.values.globs import Globs, has_wildcard
 from swarmcache.values.paths import overlap
 
 
-@dataclass(eq=False)
-class _Request:
+class _Request(Struct, eq=False):
     """A running or waiting request for the copy of a directory."""
 
     uid: int
@@ -87,7 +89,8 @@ class Unneeded:
                 globs = await self._context.on_directory(
                     user.uid, request.root, self._globs_without_copy, request.root, globs, user
                 )
-            yield replace(directory, source=replace(directory.source, unneeded=tuple(globs)))
+            source = dataclasses.replace(directory.source, unneeded=tuple(globs))
+            yield replace(directory, source=source)
         finally:
             self._requests.remove(request)
             request.ended.set()

@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.values.globs import Globs
 from swarmcache.values.paths import with_ancestors
@@ -34,8 +35,7 @@ _DATABASE_LOCK_ENDINGS = (b"/" + LMDB_LOCK, b"/LOCK", b".lck")
 LOCK_ENDINGS = (*_DATABASE_LOCK_ENDINGS, LOCK_SUFFIX)  # of all paths that ``may_be_lock``
 
 
-@dataclass
-class Layout:
+class Layout(Struct):
     """The entries of a directory tree that have a special role."""
 
     environments: set[bytes] = field(default_factory=set)  # container roots included

@@ -13,16 +13,16 @@ Invariant: each shared entry is in exactly one region, and a region has at least
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping
-from dataclasses import dataclass
 from itertools import count
 from typing import Any, Generic, TypeVar
+
+from msgspec import Struct
 
 Key = TypeVar("Key", bound=Hashable)
 Rank = Callable[[Key], Any]  # a sort key; the copy of the highest rank pays first
 
 
-@dataclass(frozen=True, slots=True)
-class Size:
+class Size(Struct, frozen=True):
     """What entries take on a disk. ``files``: how many of them are small files."""
 
     size_bytes: int = 0

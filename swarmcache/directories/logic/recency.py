@@ -20,8 +20,9 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum
+
+from msgspec import Struct
 
 from swarmcache.directories.logic.indexes import PathIndex
 from swarmcache.engine.wire.snapshot import Entry, Kind
@@ -46,8 +47,7 @@ class Winner(Enum):
     UNKNOWN = "only another scan can tell"
 
 
-@dataclass(frozen=True, eq=False)
-class ScanResult:
+class ScanResult(Struct, frozen=True, eq=False):
     """What one scan saw below ``root``, and between which times of ``time.monotonic``.
 
     ``whole``: the scan listed everything, so a name that it lacks did not exist. ``digest``
@@ -76,8 +76,7 @@ class ScanResult:
         return (self.whole and is_within(path, self.root)) or self.state(path) is not None
 
 
-@dataclass(frozen=True, slots=True)
-class PassedCheck:
+class PassedCheck(Struct, frozen=True):
     """A check that found a copy intact, which other requests may reuse.
 
     ``began_s``: when the check began. ``scanned_s``: when the scan began with which it compared

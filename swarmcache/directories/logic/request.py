@@ -14,9 +14,9 @@ less the staleness that is allowed; there is exactly one ``Conclude``, and nothi
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from enum import Enum, auto
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmcache.directories.logic import events as ev
@@ -75,8 +75,7 @@ def pack_error(answer: AnswerOriginal) -> SourceChanged | NotCached:
     return kind(answer.reason, reason_code=answer.reason_code)
 
 
-@dataclass(frozen=True, slots=True)
-class Goal:
+class Goal(Struct, frozen=True):
     """What is asked for.
 
     ``stale_s``: how long before ``called_s`` the scan may have begun. Nothing is built after

@@ -13,10 +13,10 @@ Pure values. Invariant: each file that the copy lacks is in exactly one pack of 
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
 
 import msgspec
 from blake3 import blake3
+from msgspec import Struct
 
 from swarmcache.engine.wire.snapshot import Entry, Segment
 from swarmcache.values.ids import VersionId
@@ -43,8 +43,7 @@ def offered_pack(wanted: Segment, mask: int) -> Segment:
     return wanted if len(offered) == len(files) else Segment.of(offered)
 
 
-@dataclass(frozen=True, slots=True)
-class Division:
+class Division(Struct, frozen=True):
     """The files of the segment ``whole`` that a copy lacks.
 
     ``local``: those that need no transfer. ``offered``: those of each donor. ``rest``: the others.

@@ -20,6 +20,8 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from swarmcache.directories.logic.indexes import PathIndex
 from swarmcache.directories.logic.overlaps import NOTHING, Overlaps, Rank, Size
 from swarmcache.directories.logic.site import SiteAccounts
@@ -73,8 +75,7 @@ class ChargedSnapshot:
         return bool(site_links) and entry.packed and self.listing.index_of(entry.name) in site_links
 
 
-@dataclass(frozen=True)
-class CommonEntries:
+class CommonEntries(Struct, frozen=True):
     """What one snapshot has in common with the overlapping copies, ``others``.
 
     ``sizes`` maps a set of those copies to the size of the entries that exactly they have too.

@@ -14,7 +14,8 @@ import os
 import threading
 import time
 from collections import defaultdict
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.directories.logic.recency import (
     ScanHistory,

@@ -15,9 +15,10 @@ import stat
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from enum import Enum
 from itertools import filterfalse
+
+from msgspec import Struct
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.records.charges import entry_bytes
@@ -50,8 +51,7 @@ class Recount(Enum):
     WITH_ADDITIONS = "those whose charge may have fallen"
 
 
-@dataclass(frozen=True, slots=True)
-class _Counted:
+class _Counted(Struct, frozen=True):
     """When a copy was last counted, and when the result last changed."""
 
     at_s: float = -math.inf

@@ -10,10 +10,10 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from itertools import accumulate
 
 from blake3 import blake3
+from msgspec import Struct, field
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, Manifest
 from swarmcache.directories.logic.subpacks import donor_key, with_data
@@ -33,8 +33,7 @@ SUBPACK_KEPT_S = 6 * 3600.0
 SUBPACKS_MAX_BYTES = 128 << 20  # enough for about three million files
 
 
-@dataclass(frozen=True, slots=True)
-class Pack:
+class Pack(Struct, frozen=True):
     """The content of a pack, with its BLAKE3 digest."""
 
     data: memoryview
@@ -49,8 +48,7 @@ class Pack:
         return pack_layout(len(self.data))
 
 
-@dataclass(slots=True)
-class Subpack:
+class Subpack(Struct):
     """Files below ``root`` that are served as a pack while the copy ``cached`` exists.
 
     ``file_digests``: those of its files that are not empty, concatenated.

@@ -18,9 +18,10 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, MappingView, Sequence, Set
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from itertools import groupby, islice
 from typing import Any, Generic, Self, TypeVar
+
+from msgspec import Struct
 
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.batches import file_size_bytes, opened_sources
@@ -81,8 +82,7 @@ def daemon_is_busy(connections: Connections) -> bool:
     return False
 
 
-@dataclass(slots=True, eq=False)
-class _File:
+class _File(Struct, eq=False):
     """A file that has not been yielded. ``read_ahead`` makes the daemon download it.
 
     ``size_bytes``: its size for as long as it may yet join a batch. ``is_unbatched``: while it is

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
 from typing import Any, Literal, get_args, get_type_hints
 
 import typer.main
+from msgspec import Struct, field
 
 from swarmcache.engine.commands.app import build_app
 from swarmcache.engine.terminal.output import printing
@@ -25,8 +25,7 @@ Kind = Literal["words", "files", "programs"]
 PATH_METAVARS = ("DIR", "FILE", "PATH")
 
 
-@dataclass(frozen=True, slots=True)
-class Completion:
+class Completion(Struct, frozen=True):
     kind: Kind
     words: dict[str, str] = field(default_factory=dict)  # with their descriptions
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from types import UnionType
 from typing import Any, get_args
 
 import msgspec
 import tomli_w
+from msgspec import Struct
 
 from swarmcache.engine.config.schema import SECTIONS
 from swarmcache.errors import ConfigError
@@ -23,8 +23,7 @@ SHOWN_MAX_CHARACTERS = 300  # of a value in a message
 Key = tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Setting:
+class Setting(Struct, frozen=True):
     """A field of the schema: its attribute, the alternatives of its type, and its parser."""
 
     attribute: str

@@ -9,10 +9,11 @@ import os
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from swarmcache.engine.config.keys import SETTINGS, Key, Setting, format_key, toml_value
 from swarmcache.engine.config.loading import Loaded, load_with_origins
@@ -29,8 +30,7 @@ NOT_THE_DAEMONS = ("tracker", "cf", "run")
 UNSET = "nothing"
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(Struct, frozen=True):
     """One setting. ``place`` is the file, variable or option that set it, or "default".
 
     ``per_user`` marks a default that depends on the user.

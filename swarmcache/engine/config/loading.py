@@ -12,9 +12,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 from swarmcache.engine.config.keys import (
     SETTINGS,
@@ -57,8 +58,7 @@ _PATTERN = re.compile(r"[*?]|\{.*,.*\}|\[[0-9]+-[0-9]+\]")
 _SEPARATOR = re.compile(r"[:,;\s]+(?=/)")
 
 
-@dataclass(frozen=True, slots=True)
-class SettingWarning:
+class SettingWarning(Struct, frozen=True):
     """How an ambiguous value was read, where it was set, and how to write it clearly."""
 
     problem: str
@@ -69,8 +69,7 @@ class SettingWarning:
         return f"{self.place}: {self.problem}: {self.remedy}"
 
 
-@dataclass(frozen=True, slots=True)
-class Loaded:
+class Loaded(Struct, frozen=True):
     """The settings, the raw values that took effect, and the warnings about those."""
 
     config: Config

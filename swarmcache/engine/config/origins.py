@@ -6,9 +6,10 @@ import os
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
+
+from msgspec import Struct
 
 from swarmcache.engine.config.keys import (
     SETTING_NAMES,
@@ -58,8 +59,7 @@ _ASSIGNMENT = re.compile(r"\s*((?:[\w-]+\.)*([\w-]+))\s*[=:](.*)")
 _QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019"  # including those of word processors
 
 
-@dataclass(frozen=True, slots=True)
-class Given:
+class Given(Struct, frozen=True):
     """A raw value. ``place`` names its origin in messages; relative paths start at ``base``."""
 
     value: object

@@ -18,7 +18,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmcache.values.ids import CopyId
 
@@ -33,8 +35,7 @@ SIBLINGS_AGE_FACTOR = 2.0
 _OLD_ABOVE_SHARE, _YOUNG_ABOVE_SHARE, _OLD_WITHIN_SHARE = range(3)
 
 
-@dataclass(frozen=True, slots=True)
-class Candidate:
+class Candidate(Struct, frozen=True):
     """An evictable replica, cached directory or partial file.
 
     ``freed_bytes``: what evicting it frees. ``last_used_s``: when it was last served or read.
@@ -108,8 +109,7 @@ def _without_needless(victims: list[Candidate], spare_bytes: int) -> list[Candid
     return needed[::-1]
 
 
-@dataclass(frozen=True, slots=True)
-class Offer:
+class Offer(Struct, frozen=True):
     """What one disk would evict for a new copy.
 
     ``victims``: None if it cannot make room. ``has_siblings``: it has files of the same source
@@ -143,8 +143,7 @@ def _cost(offer: Offer, now_s: float) -> Worth:
     return max(ranks, default=())
 
 
-@dataclass(frozen=True, slots=True)
-class Shares:
+class Shares(Struct, frozen=True):
     """The share, and the charges of the users who are above it."""
 
     share_bytes: int

@@ -19,6 +19,7 @@ from functools import cached_property
 from itertools import accumulate, pairwise
 
 from blake3 import blake3
+from msgspec import Struct
 
 from swarmcache.chunks import (
     CHUNK_SIZE_MAX_BYTES,
@@ -125,8 +126,7 @@ def part_count(member_bytes: int, group_bytes: int) -> int:
     return max((member_bytes + part_bytes // 2) // part_bytes, 1)
 
 
-@dataclass(frozen=True, slots=True)
-class Fragment:
+class Fragment(Struct, frozen=True):
     """The bytes of one member that lie in some consecutive ``chunks``.
 
     ``start_bytes`` counts from the start of the member. ``whole``: they are all of its bytes.
@@ -143,8 +143,7 @@ class Fragment:
         return slice(self.start_bytes, self.start_bytes + self.size_bytes)
 
 
-@dataclass(frozen=True, slots=True)
-class GroupLayout(ChunkLayout):
+class GroupLayout(ChunkLayout, frozen=True):
     """Where the members (``offsets``) and the chunks (``starts``) of a group begin.
 
     A group is the concatenation of its members. A chunk is one member, several tiny ones, or a

@@ -12,7 +12,8 @@ bucket, the node's further requests (``further_requests.py``) come on top of bot
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import CHUNK_SIZE_STEP_BYTES
 from swarmcache.engine.logic.further_requests import SLOW_S, FurtherRequests, SlowRequests
@@ -216,8 +217,7 @@ class SpareMemory:
         self._mib.give_back(buffer_bytes(size_bytes) >> 20)
 
 
-@dataclass(slots=True, eq=False)
-class Piece:
+class Piece(Struct, eq=False):
     """One read. ``in_flight_bytes``: what the range had at the server with it, when it began.
 
     ``own_bytes``: the range's memory that it takes; 0 if it takes spare memory or is a further

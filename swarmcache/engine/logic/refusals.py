@@ -9,8 +9,10 @@ Invariant: the words name no user or job, and no path but the requested one.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.values.units import rounded_size
@@ -41,8 +43,7 @@ class InBucket(Enum):
     PREFIX = auto()
 
 
-@dataclass(frozen=True)
-class Kept:
+class Kept(Struct, frozen=True):
     """The bytes that cannot be evicted, by reason.
 
     Of those, the requester's job claims ``own_claimed_bytes``, and the requester alone has pinned
@@ -54,8 +55,7 @@ class Kept:
     own_pinned_bytes: int = 0
 
 
-@dataclass(frozen=True)
-class Refusal:
+class Refusal(Struct, frozen=True):
     """Why a request of ``size_bytes`` gets no room.
 
     ``room_bytes``: what ``limit`` leaves; in an empty cache if the request ``is_too_large`` for it.

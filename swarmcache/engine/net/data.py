@@ -20,7 +20,9 @@ from __future__ import annotations
 import logging
 import socket
 import struct
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 from swarmcache.engine.wire.auth import MAC_BYTES
@@ -40,8 +42,7 @@ RESPONSE_BYTES = MAC_BYTES + RESPONSE.size
 _log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class ChunkRequest:
+class ChunkRequest(Struct, frozen=True):
     """A request for ``count`` chunks from ``chunk`` on."""
 
     version_id: VersionId

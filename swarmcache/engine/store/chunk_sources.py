@@ -11,7 +11,8 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import ChunkLayout
 from swarmcache.engine.layout.object_files import ObjectFiles
@@ -77,8 +78,7 @@ class MemorySource(BufferedSource):
         return self.data[offset_bytes:]
 
 
-@dataclass(slots=True)
-class _Kept:
+class _Kept(Struct):
     """A replica that is open for peers. ``good`` turns false when it is found corrupt."""
 
     file: SharedFile

@@ -6,7 +6,8 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.engine.logic.claims import Asker, Job
 from swarmcache.engine.logic.eviction_figures import EvictionCounter, GhostList
@@ -65,8 +66,7 @@ class EvictionLog:
                 self._counter.fetched(key, size_bytes)
 
 
-@dataclass(slots=True)
-class EvictionHooks:
+class EvictionHooks(Struct):
     """The daemon's callbacks and the state that the evictors of all disks share.
 
     All are called in worker threads. ``notify`` is told of replicas that are about to be evicted,

@@ -9,14 +9,16 @@ Callers that find no space evict one at a time, and the space that a caller free
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import os
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.directories.store.registry import Registry
@@ -166,7 +168,8 @@ class PartialStore:
     def _extend(self, version: FileVersion, layout: ChunkLayout, data_bytes: int) -> None:
         """Raise the reservation of an open sparse file. Raises NoSpace, LocalError."""
         version_id = version.version_id
-        total_bytes = self._files.wanted_bytes(replace(version, data_bytes=data_bytes), layout)
+        counted = dataclasses.replace(version, data_bytes=data_bytes)
+        total_bytes = self._files.wanted_bytes(counted, layout)
         more_bytes = total_bytes - self.account.partials.get(version_id, total_bytes)
         user = self.account.requesters.get(version_id, "")
         demand = Demand(
@@ -376,7 +379,7 @@ class PartialStore:
             version.path,
             partial.layout.chunk_size_bytes,
             self._files.stored_bytes(
-                replace(version, data_bytes=partial.data_bytes), partial.layout
+                dataclasses.replace(version, data_bytes=partial.data_bytes), partial.layout
             ),
             Trust.DOUBTFUL,
             Stamp.of(os.fstat(fd)),
@@ -482,7 +485,7 @@ class PartialStore:
             os.ftruncate(fd, version.size_bytes)
             present_bytes = allocated_bytes(os.fstat(fd))
             data_bytes = max(data_bytes, present_bytes)
-            counted = replace(version, data_bytes=data_bytes)
+            counted = dataclasses.replace(version, data_bytes=data_bytes)
             self.account.partials[version.version_id] = self._files.wanted_bytes(counted, layout)
             sparse = SparseWriter(
                 version.size_bytes,

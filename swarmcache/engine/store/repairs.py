@@ -12,6 +12,7 @@ published again.
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import os
 import shutil
@@ -19,7 +20,8 @@ import stat
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.chunks import FileVersion, Manifest
 from swarmcache.directories.store.registry import Registry
@@ -133,7 +135,8 @@ class Repairs:
                 return None  # it is being evicted
             try:
                 store.checking[version_id] = Stamp.of(os.fstat(fd))
-                repair = Repair(self, replace(version, data_bytes=stored.data_bytes), manifest, fd)
+                counted = dataclasses.replace(version, data_bytes=stored.data_bytes)
+                repair = Repair(self, counted, manifest, fd)
             except BaseException:
                 store.checking.pop(version_id, None)
                 os.close(fd)

@@ -22,8 +22,10 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
 from enum import Enum
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.object_files import INODES_PER_COPY
@@ -62,8 +64,7 @@ class Measure(Enum):
         return size_bytes + (copies * OVERHEAD_BYTES if self is Measure.CHARGED_BYTES else 0)
 
 
-@dataclass(frozen=True)
-class UserLimits:
+class UserLimits(Struct, frozen=True):
     """How users divide a disk; see ``core.shares``.
 
     ``max_usage`` maps the capacity of the disk to the bytes that one user may take.
@@ -76,8 +77,7 @@ class UserLimits:
     unlimited: str | None = None
 
 
-@dataclass(frozen=True)
-class SpaceLimits:
+class SpaceLimits(Struct, frozen=True):
     """``min_free`` and ``max_usage`` take the capacity of the disk in bytes.
 
     ``min_free`` returns the bytes that stay free, ``max_usage`` the bytes that the cache may take.
@@ -106,8 +106,7 @@ class SpaceLimits:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class Demand:
+class Demand(Struct, frozen=True):
     """The space requested for ``version``, or for a batch that begins with it.
 
     ``user``: the name of the requester, or empty. ``exempt_bytes``: the part that is not charged to
@@ -135,8 +134,7 @@ class Demand:
         return charged_bytes + OVERHEAD_BYTES if self.user and charged_bytes > 0 else 0
 
 
-@dataclass(slots=True, eq=False)
-class Reservation:
+class Reservation(Struct, eq=False):
     """The space reserved for a batch of ``files``, or for a directory.
 
     It has bytes by version id, and inodes. ``archive``: that of its ``Demand``.
@@ -149,8 +147,7 @@ class Reservation:
     archive: bytes = b""
 
 
-@dataclass(slots=True, eq=False)
-class Earmark:
+class Earmark(Struct, eq=False):
     """The part of a directory's reservation in ``account`` that is for one download.
 
     ``spend`` subtracts bytes and inodes from that reservation.

@@ -11,7 +11,7 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from rich.cells import cell_len, chop_cells
 from rich.color import ColorSystem
@@ -26,16 +26,14 @@ PIPE_COLUMNS = 200  # unless COLUMNS is set
 HOME, CLEAR_LINE, CLEAR_BELOW = "\x1b[H", "\x1b[2K", "\x1b[J"
 
 
-@dataclass(frozen=True, slots=True)
-class Line:
+class Line(NamedTuple):
     """One line of output. ``style`` is a style of rich."""
 
     text: str = ""
     style: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Column:
+class Column(NamedTuple):
     """A column of a table, aligned right unless ``left``.
 
     An ``optional`` column is hidden if it does not fit, or is empty or zero in all rows.
@@ -46,8 +44,7 @@ class Column:
     optional: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
+class Row(NamedTuple):
     cells: Sequence[object]  # None is an empty cell
     style: str = ""
 

@@ -34,10 +34,10 @@ from __future__ import annotations
 import hmac
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from blake3 import blake3
+from msgspec import Struct
 
 from swarmcache.engine.wire.records import TAG_BYTES, Ciphers
 from swarmcache.engine.wire.status import Encryption
@@ -90,8 +90,7 @@ _RELEASE = struct.Struct("!4sB3s")  # tag, protocol number, a byte for each part
 _NO_VERSION = bytes(3)
 
 
-@dataclass(frozen=True, slots=True, repr=False)
-class ClusterKey:
+class ClusterKey(Struct, frozen=True):
     """The keys derived from a secret: for proofs, session keys and datagrams, and two for
     encryption. ``key_id`` is public."""
 
@@ -475,8 +474,7 @@ def _unpadded(identity: bytes, size_bytes: int, sender: str) -> bytes:
     return identity[:size_bytes]
 
 
-@dataclass(frozen=True, slots=True)
-class Release:
+class Release(Struct, frozen=True):
     """A process's version and network protocol number, as it states them in a handshake.
 
     ``protocol`` decides whether two processes work together; ``version`` is for display.

@@ -10,9 +10,10 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import TypeVar
 from weakref import WeakValueDictionary
+
+from msgspec import Struct, field
 
 from swarmcache.directories.records.record import extraction_path
 from swarmcache.directories.store.extraction import ExtractionBuild, Extractions
@@ -33,8 +34,7 @@ Result = TypeVar("Result")
 _Key = tuple[int, bytes]  # a uid and the name of an archive
 
 
-@dataclass(eq=False)
-class _Session:
+class _Session(Struct, eq=False):
     """A directory that a client is filling."""
 
     connection: LocalConnection

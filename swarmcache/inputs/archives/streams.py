@@ -5,7 +5,8 @@ from __future__ import annotations
 import enum
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.errors import ArchiveRefused
 from swarmcache.values.blocks import USUAL_BLOCK_BYTES, in_blocks
@@ -30,8 +31,7 @@ class Kind(enum.Enum):
     SPECIAL = enum.auto()
 
 
-@dataclass(slots=True)
-class Member:
+class Member(Struct):
     """One entry of an archive.
 
     ``content`` must be read to its end before the next member. ``target`` is that of a link.

@@ -12,7 +12,8 @@ import re
 import struct
 from array import array
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.errors import ArchiveRefused
 from swarmcache.inputs.archives.streams import (
@@ -60,8 +61,7 @@ _TIME = re.compile(rb"(-?)(\d{1,30})(?:\.(\d{0,9})\d*)?")
 _LIST_ITEM = re.compile(rb"[^,]+")
 
 
-@dataclass(slots=True)
-class _Extensions:
+class _Extensions(Struct):
     """What extended headers say about the next member, or about all that follow."""
 
     values: dict[bytes, bytes] = field(default_factory=dict)

@@ -10,7 +10,8 @@ import struct
 import time
 import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.errors import ArchiveRefused
 from swarmcache.inputs.archives import compression
@@ -61,8 +62,7 @@ _DECODERS: dict[int, compression.Decoder] = {
 _METHOD_NAMES = {1: "Shrink", 6: "Implode", 96: "JPEG", 97: "WavPack", 98: "PPMd"}
 
 
-@dataclass(slots=True)
-class Index:
+class Index(Struct):
     """Where the central directory is, and how many entries it claims.
 
     ``shift_bytes`` precede the zip file and are missing from its offsets: a program, say.
@@ -74,8 +74,7 @@ class Index:
     shift_bytes: int
 
 
-@dataclass(slots=True)
-class _Entry:
+class _Entry(Struct):
     stored_name: bytes
     system: int
     flags: int

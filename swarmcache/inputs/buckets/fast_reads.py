@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
+
 from swarmcache.system.lazy_imports import IMPORTING, is_own_process
 
 if TYPE_CHECKING:
@@ -52,8 +54,7 @@ class Route:
     proxy: str | None = field(repr=False)  # it may have a password
 
 
-@dataclass(frozen=True)
-class Access:
+class Access(Struct, frozen=True):
     """How to reach a bucket."""
 
     bucket: str
@@ -64,8 +65,7 @@ class Access:
     silence_max_s: float
 
 
-@dataclass(frozen=True)
-class Reply:
+class Reply(Struct, frozen=True):
     """The reply to a GET of a range, whose ``parts`` have yet to arrive."""
 
     etag: str | None

@@ -17,10 +17,11 @@ import time
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache
 from io import BufferedWriter
 from typing import Self
+
+from msgspec import Struct
 
 from swarmcache.engine.wire.layers import BASE_NAME, LAYER_NAME
 from swarmcache.system.lazy_imports import IMPORTING
@@ -38,18 +39,15 @@ STALL_S = 5.0  # the default of ``get.stall``
 LOCK_POLL_S = 0.02
 
 
-@dataclass(frozen=True)
-class Link:
+class Link(Struct, frozen=True):
     target: bytes
 
 
-@dataclass(frozen=True)
-class Text:
+class Text(Struct, frozen=True):
     content: bytes
 
 
-@dataclass(frozen=True)
-class Derived:
+class Derived(Struct, frozen=True):
     """A file computed from the one at ``path``. It is computed again when that file changes.
 
     ``revision``: a new one makes a stored file outdated, after a change to ``convert``.

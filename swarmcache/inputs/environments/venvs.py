@@ -11,7 +11,8 @@ import os
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.directories.client.scan import SYSTEM_PREFIXES
 from swarmcache.engine.client.answers import Answer
@@ -36,8 +37,7 @@ _NOTE_MAX_BYTES = 1 << 20  # of a file in that prefix, such as a licence
 Get = Callable[[bytes, list[bytes]], Answer]
 
 
-@dataclass(frozen=True)
-class Getters:
+class Getters(Struct, frozen=True):
     """The functions that cache a plain path, and a whole environment.
 
     Their second argument lists the subdirectories that are not needed.

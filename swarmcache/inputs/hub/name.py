@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection
-from dataclasses import dataclass
 from urllib.parse import unquote
+
+from msgspec import Struct
 
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.patterns import Patterns, parse_patterns
@@ -19,8 +20,7 @@ _WORD = re.compile(r"\w([\w.-]{0,94}\w)?", re.ASCII)
 _SPECIAL_REVISION = re.compile(r"refs/(pr/\d+|convert/[\w-]+)(?=/|$)")
 
 
-@dataclass(frozen=True, slots=True)
-class HubName:
+class HubName(Struct, frozen=True):
     """A parsed ``hf://`` name. ``kind`` is "model", "dataset", "space" or "kernel"."""
 
     kind: str

@@ -16,8 +16,9 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from importlib.util import find_spec
+
+from msgspec import Struct
 
 from swarmcache.engine.client.local_socket import reason_of
 from swarmcache.engine.client.threads import POLL_S, check_cancelled
@@ -42,8 +43,7 @@ _hanging: dict[str, Outcome] = {}  # the latest such look-up of this process, by
 OnDownload = Callable[[int, int], None]  # gets the bytes that are done, and their total
 
 
-@dataclass(frozen=True, slots=True)
-class Resolved:
+class Resolved(Struct, frozen=True):
     """A name with its commit, and its place on the shared file system.
 
     ``path``: a file, or a directory that stands for ``name.path``. ``sizes``: the size of each

@@ -29,7 +29,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import lru_cache
 from heapq import nsmallest
 from itertools import dropwhile, islice, takewhile
@@ -75,8 +74,7 @@ ORDERS_MAX = 1 << 14
 REPORTED_S = 20.0
 
 
-@dataclass(frozen=True, slots=True)
-class Candidate:
+class Candidate(Struct, frozen=True):
     """A live member, according to the gossip."""
 
     node: str

@@ -8,7 +8,8 @@ import shlex
 import socket
 import subprocess
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.errors import ConfigError, LocalError
 from swarmcache.run.coordinator.flux import flux_launchers

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.run.processes import agent_command
 
 
-@dataclass(frozen=True, slots=True)
-class Launcher:
+class Launcher(Struct, frozen=True):
     """A command that starts agents on ``nodes``, which are names for messages.
 
     If ``labelled``, each line of an agent's output starts with a number and a colon. The nodes have

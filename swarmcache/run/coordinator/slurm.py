@@ -12,7 +12,8 @@ import shutil
 import subprocess
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.coordinator.tasks import is_task_of_srun, number_in

@@ -7,8 +7,9 @@ no optional values. Here it is enough to know which options take the next word.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 
 class BadArguments(Exception):
@@ -27,8 +28,7 @@ class Syntax(NamedTuple):
     asks: Callable[[str], bool] = lambda _: False
 
 
-@dataclass
-class Option:
+class Option(Struct):
     """``position``: that of the word in which the option ends."""
 
     name: str
@@ -41,8 +41,7 @@ class Option:
         return [f"{self.name}={self.value}"] if self.name[1] == "-" else [self.name, self.value]
 
 
-@dataclass
-class Arguments:
+class Arguments(Struct):
     """The words of a call, and the options and operands among them. An edit changes both."""
 
     words: list[str]

@@ -12,10 +12,10 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
 from typing import Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer
 from swarmcache.engine.client.route import DIRECTORIES_IN_FLIGHT
@@ -67,8 +67,7 @@ class _Input(Struct, frozen=True):
     files: Sequence[bytes] = ()
 
 
-@dataclass
-class Shortage:
+class Shortage(Struct):
     """The cached part and the full size of an input that did not fit into the cache."""
 
     cached_bytes: int

@@ -13,8 +13,9 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
 from swarmcache.engine.client.threads import side_by_side

@@ -13,8 +13,9 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
+
+from msgspec import Struct, field
 
 from swarmcache.directories.logic.layout import Layout, is_among_packages, is_in_any
 from swarmcache.engine.client.threads import side_by_side
@@ -246,8 +247,7 @@ def _is_in_store(mount: Mount) -> bool:
     return is_store(os.path.dirname(mount.point))
 
 
-@dataclass(slots=True)
-class Findings:
+class Findings(Struct):
     """What the user may have to be told. All paths are those of originals."""
 
     # Directories that are mounted whole, although the job may want to write there.

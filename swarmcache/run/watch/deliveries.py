@@ -13,11 +13,11 @@ import stat
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from itertools import compress
 from typing import NamedTuple
 
 import msgspec
+from msgspec import Struct, field
 
 from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.deliveries import Call, Manner, Write
@@ -101,8 +101,7 @@ def _is_same(source: bytes, destination: bytes) -> bool:
     return False
 
 
-@dataclass
-class _Caller:
+class _Caller(Struct):
     """A tool that waits. ``until_s``: when it goes on without the other nodes."""
 
     connection: socket.socket

@@ -16,8 +16,9 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import Enum
+
+from msgspec import Struct
 
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.system.libc import last_error, libc
@@ -236,8 +237,7 @@ def unlink_if_there(name: str, dir_fd: int) -> None:
         os.unlink(name, dir_fd=dir_fd)
 
 
-@dataclass(frozen=True, slots=True)
-class Stamp:
+class Stamp(Struct, frozen=True):
     """The stat fields of a copy that change when it is modified."""
 
     size_bytes: int

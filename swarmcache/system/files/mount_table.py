@@ -7,7 +7,8 @@ import re
 import select
 import threading
 from contextlib import closing
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.errors import SourceUnreadable
 from swarmcache.system.procfs import parse_mountinfo, unescaped
@@ -36,8 +37,7 @@ _CLIENT_INODES = frozenset(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class MountEntry:
+class MountEntry(Struct, frozen=True):
     """One line of /proc/self/mountinfo.
 
     ``source`` is safe to send to the tracker. ``uid`` is the owner of a FUSE mount, otherwise 0.

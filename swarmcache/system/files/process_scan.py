@@ -20,6 +20,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from swarmcache.system import procfs
 
 log = logging.getLogger(__name__)
@@ -56,8 +58,7 @@ class Scan:
     cpu_s: float = field(default=0.0, compare=False)  # what it has cost its thread
 
 
-@dataclass(frozen=True, slots=True)
-class _Files:
+class _Files(Struct, frozen=True):
     """What a process has open or mapped.
 
     ``mark``: its ``procfs.rest_mark`` from before the reading, which changes when the process runs.

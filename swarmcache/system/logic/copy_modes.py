@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Collection
-from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 UNKNOWN = 0  # as the mode of an original
@@ -133,8 +132,7 @@ def needs_own_version(rights: Rights, owner_uid: int, reader: Account) -> bool:
     return reader.uid != 0 and not rights.admit(reader.groups)
 
 
-@dataclass(frozen=True, slots=True)
-class CopyModes:
+class CopyModes(NamedTuple):
     """The attributes of the copies in the cache of ``daemon``.
 
     Jobs share a cache's files, so those lack write permission. In the cache of a single job they

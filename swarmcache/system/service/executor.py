@@ -15,9 +15,10 @@ import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Executor, Future, InvalidStateError
 from contextlib import suppress
-from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
+
+from msgspec import Struct
 
 from swarmcache.errors import NoThread
 from swarmcache.system.logic.bulkheads import Bulkheads
@@ -35,8 +36,7 @@ SHUTDOWN_S = 10.0
 IDLE_S = 1.0
 
 
-@dataclass(slots=True, eq=False)
-class Call:
+class Call(Struct, eq=False):
     """One call. Its future completes once: with the function's outcome, or when it is abandoned."""
 
     owner: Hashable

@@ -12,8 +12,9 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple, TextIO
+
+from msgspec import Struct
 
 # The second line shows that the message repeats; the third is followed by a notice of suppression.
 REPEATS_MAX = 3
@@ -79,8 +80,7 @@ class _Text(NamedTuple):
     error: str
 
 
-@dataclass(slots=True)
-class _Repeats:
+class _Repeats(Struct):
     """How often a text has occurred since ``since_s``."""
 
     since_s: float

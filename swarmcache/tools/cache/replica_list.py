@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.engine.terminal.output import (
     JsonArray,
@@ -21,8 +22,7 @@ from swarmcache.values.usage import Use
 USERS_SHOWN_MAX = 3  # on one line
 
 
-@dataclass(slots=True)
-class Item:
+class Item(Struct):
     """A file version or a directory on all nodes.
 
     ``largest``: the copies of a directory differ if one is outdated or unfinished. ``idle_s`` is

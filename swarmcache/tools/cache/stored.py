@@ -6,10 +6,10 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
-from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from msgspec import structs
+from msgspec import Struct, structs
+from msgspec.structs import replace
 
 from swarmcache.chunks import ChunkLayout
 from swarmcache.directories.records.record import Scope
@@ -88,8 +88,7 @@ class Verifier:
         return None if corrupt is None else len(corrupt)
 
 
-@dataclass(frozen=True, slots=True)
-class StoredFile:
+class StoredFile(Struct, frozen=True):
     """One replica: a single file, or a large file of a directory.
 
     The tracker is notified before a file is removed, so that it sends no other node here for it.
@@ -244,8 +243,7 @@ class StoredFile:
             ]
 
 
-@dataclass(frozen=True, slots=True)
-class FilePage:
+class FilePage(Struct, frozen=True):
     """Replicas that ``ls`` describes together, with one query to the tracker."""
 
     context: Context
@@ -330,8 +328,7 @@ def _last_used_s(entry: ListedReplica) -> float:
     return max(replica.last_used_s, replica.created_s, replica.stamp.ctime_ns / 1e9)
 
 
-@dataclass(frozen=True)
-class StoredDirectory:
+class StoredDirectory(Struct, frozen=True):
     """One selected directory for ``ls``, ``rm``, ``pin`` or ``verify``; also a ``Page`` of one.
 
     ``earlier``: the directories that the request has handled already, whose files are not repeated.

@@ -12,9 +12,10 @@ import subprocess
 import time
 from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import cast
+
+from msgspec.structs import replace
 
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.local_socket import USE_RUN

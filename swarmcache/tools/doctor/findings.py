@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass, field
 from typing import Any
+
+from msgspec import Struct, field
+from msgspec.structs import asdict
 
 from swarmcache.engine.terminal.output import shown_path
 from swarmcache.errors import SwarmcacheError
@@ -13,8 +15,7 @@ from swarmcache.errors import SwarmcacheError
 LISTED_MAX = 10  # names listed per finding; the rest are counted
 
 
-@dataclass(frozen=True)
-class Finding:
+class Finding(Struct, frozen=True):
     """A problem (``what``), its location and its remedy (``do``). The fields are JSON keys."""
 
     what: str
@@ -22,24 +23,21 @@ class Finding:
     do: str
 
 
-@dataclass(frozen=True)
-class NoInstallation(Finding):
+class NoInstallation(Finding, frozen=True):
     """The finding that no permanent daemon is set up, which is normal for users of ``run``.
 
     The text report shows it as a note. For programs, it counts in the exit code and the JSON.
     """
 
 
-@dataclass(frozen=True)
-class Note:
+class Note(Struct, frozen=True):
     """Information that needs no action."""
 
     what: str
     where: str
 
 
-@dataclass(frozen=True)
-class Caution(Note):
+class Caution(Note, frozen=True):
     """A warning about other nodes or jobs. Like any note, it does not change the exit code."""
 
     do: str
@@ -48,8 +46,7 @@ class Caution(Note):
 Found = Iterator[Finding | Note]
 
 
-@dataclass
-class Report:
+class Report(Struct):
     """The findings and notes of all checks."""
 
     findings: list[Finding] = field(default_factory=list)

@@ -11,13 +11,13 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import partial
 from itertools import compress, groupby
 from typing import Any, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import other_paths, stringify_path
+from msgspec import Struct
 
 from swarmcache.api import Client
 from swarmcache.engine.client.batches import LOOK_AHEAD_MAX, file_size_bytes
@@ -46,8 +46,7 @@ _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
-@dataclass(frozen=True)
-class BulkReader:
+class BulkReader(Struct, frozen=True):
     """Caches and reads files by their absolute paths, with one request for each distinct file.
 
     Small files are cached in batches, and large ones a few at a time. Both are only first attempts.

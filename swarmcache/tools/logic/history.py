@@ -9,8 +9,9 @@ Invariants: a ring never changes its length; a longer ring holds at least what a
 from __future__ import annotations
 
 from collections import Counter, deque
-from dataclasses import dataclass, field
 from itertools import pairwise
+
+from msgspec import Struct, field
 
 from swarmcache.engine.logic.eviction_figures import AGE_CLASSES
 from swarmcache.engine.wire.status import Statistics
@@ -24,8 +25,7 @@ SERIES = (
 )
 
 
-@dataclass(slots=True)
-class Step:
+class Step(Struct):
     """The increase of the counters in some time.
 
     ``fallbacks``: by reason. ``evictions``: by the index of their age class.

@@ -11,8 +11,9 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from functools import partial
+
+from msgspec import Struct, field
 
 from swarmcache.chunks import choose_chunk_size
 from swarmcache.directories.daemon.driver import Directories
@@ -53,8 +54,7 @@ PROGRESS_S = 0.5
 SETTLED_S = 60.0
 
 
-@dataclass(slots=True)
-class WantedFile:
+class WantedFile(Struct):
     """A file to prefetch. ``number`` is its index in the client's request.
 
     ``needs_read``: no other node is known to hold it. ``done_bytes``: the progress, by node.

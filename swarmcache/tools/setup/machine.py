@@ -7,15 +7,15 @@ import socket
 import sys
 import sysconfig
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from swarmcache.errors import ConfigError, LocalError
 from swarmcache.values.locations import SYSTEM_CONFIG, home_dir
 
 
-@dataclass(frozen=True)
-class Machine:
+class Machine(Struct, frozen=True):
     """The target of ``setup``: this machine, or a node image below ``--root``.
 
     All paths are as the servers will see them; ``staged`` gives the place to write to.

@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from msgspec import Struct
+
 from swarmcache.engine.config import Config, load_secrets
 from swarmcache.engine.net.interfaces import advice_on_advertised
 from swarmcache.engine.store.cache_root import check_places
@@ -63,8 +65,7 @@ class File:
         return self.path.with_name(self.path.name + ".bak")
 
 
-@dataclass(frozen=True)
-class Plan:
+class Plan(Struct, frozen=True):
     """All that ``setup`` is going to write.
 
     ``config``: the settings in force afterwards. ``files`` lacks a node's missing secret.

@@ -7,8 +7,9 @@ share a home directory or an image. A node's own name is therefore in its unit, 
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from swarmcache.engine.config import Config, load
 from swarmcache.engine.config.keys import toml_value
@@ -53,8 +54,7 @@ listen = {daemon_listen}
 """
 
 
-@dataclass(frozen=True)
-class Request:
+class Request(Struct, frozen=True):
     """The options that describe the cluster. ``join`` is None on the head.
 
     ``join`` is the head's address. In ``advertise``, ``%H`` stands for the host name.

@@ -7,11 +7,11 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
 import typer
+from msgspec import Struct
 
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption
@@ -114,8 +114,7 @@ def status(
         screen.append(view.lines(view.query(), screen))
 
 
-@dataclass(frozen=True, slots=True)
-class View:
+class View(Struct, frozen=True):
     """What the options of ``status`` select."""
 
     socket: Path | None

@@ -9,8 +9,9 @@ import re
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, TypeAlias
+
+from msgspec import Struct
 
 from swarmcache.engine.terminal.layout import ERROR, WARNING, Column, Line, Row, paragraph, table
 from swarmcache.engine.terminal.output import duration_text
@@ -25,8 +26,7 @@ Fields: TypeAlias = Mapping[str, Any]
 ID_DIGITS = 12  # a prefix of the 64 digits that is enough to distinguish files
 
 
-@dataclass(frozen=True, slots=True)
-class Limits:
+class Limits(Struct, frozen=True):
     """The width of the output, and the most rows of a table and of a ranking."""
 
     width: int

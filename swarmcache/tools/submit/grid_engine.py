@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.run.logic.changed_variables import callers_variables
 from swarmcache.tools.submit.job_script import NoPreference
@@ -111,8 +112,7 @@ def _is_debian_wrapper(qsub: str) -> bool:
     return os.path.basename(path) == "gridengine-wrapper"
 
 
-@dataclass(frozen=True)
-class Requests:
+class Requests(Struct, frozen=True):
     """What a job requests. ``fields`` are those that the program ``qsub`` prints for it."""
 
     qsub: str

@@ -13,11 +13,13 @@ import shlex
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from enum import IntEnum, auto
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import NamedTuple
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmcache.engine.client.names import has_bucket_scheme, is_hub_name
 from swarmcache.engine.commands.fast_parser import RUN
@@ -46,8 +48,7 @@ class OversizedScript(NoPreference):
         self.head = head
 
 
-@dataclass(frozen=True)
-class JobScript:
+class JobScript(Struct, frozen=True):
     """A job script. ``name`` approximates its ``$0``, and ``arguments`` are its ``$@``."""
 
     text: bytes
@@ -55,8 +56,7 @@ class JobScript:
     arguments: list[str] = field(default_factory=list)
 
 
-@dataclass(frozen=True)
-class Submission:
+class Submission(Struct, frozen=True):
     """A parsed submission.
 
     ``words`` is the command line. ``options`` holds the options from the script, the environment

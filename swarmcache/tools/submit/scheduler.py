@@ -9,8 +9,9 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import BinaryIO, ClassVar
+
+from msgspec import Struct, field
 
 from swarmcache.errors import LocalError
 from swarmcache.locating.client import NodeBytes
@@ -24,8 +25,7 @@ class CannotSubmit(LocalError):
     """The submission program cannot be started."""
 
 
-@dataclass(frozen=True)
-class Rankings:
+class Rankings(Struct, frozen=True):
     """Nodes, under the scheduler's names, in descending order of cached bytes.
 
     ``whole`` counts all files of the job. ``of_tasks`` has a ranking per array task, if the tasks
@@ -36,8 +36,7 @@ class Rankings:
     of_tasks: dict[int, list[NodeBytes]] = field(default_factory=dict)
 
 
-@dataclass(frozen=True)
-class Placement:
+class Placement(Struct, frozen=True):
     """A placement decision.
 
     ``options`` are added to the command line, ``summary`` is shown to the user, and ``task_nodes``

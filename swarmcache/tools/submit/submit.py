@@ -11,9 +11,10 @@ import os
 import sys
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 from itertools import chain, compress
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.threads import call, side_by_side

@@ -30,6 +30,7 @@ SMALL_NODE = '[cache]\nmax_usage = "48MiB"\n[transfer]\nuploads_max = 1\n'
 DAEMON = """
 import os, sys, time
 from dataclasses import replace
+from msgspec import structs
 sys.path.insert(0, {parent!r})
 from swarmcache.directories.daemon import pack_memory
 from swarmcache.engine.daemon import pending
@@ -56,7 +57,7 @@ def with_alias(*arguments):
     found = examine(*arguments)
     aliased = b"aliased" in found.source.root
     changed = replace(found.source, identity="export", aliased=True)
-    return replace(found, source=changed, stable_inodes=True) if aliased else found
+    return structs.replace(found, source=changed, stable_inodes=True) if aliased else found
 
 source.SourceExaminer.examine_directory = with_alias
 from swarmcache.cli import main

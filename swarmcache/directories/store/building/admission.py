@@ -12,7 +12,8 @@ import threading
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.records.record import CachedDirectory, Record, copies_for

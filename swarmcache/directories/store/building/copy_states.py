@@ -13,10 +13,11 @@ import os
 import time
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence, Set
-from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import groupby
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from swarmcache.directories.logic.plan import is_on_same_file_system, is_same_file
 from swarmcache.directories.records.record import CachedDirectory, Listing, Record, Scope
@@ -51,15 +52,14 @@ class Matches(NamedTuple):
     pairs: list[tuple[Entry, Entry]]
 
 
-@dataclass(frozen=True, eq=False)
-class CopyState:
+class CopyState(Struct, frozen=True, eq=False, dict=True):
     """One state of a copy. Thread-safe. Methods raise OSError and LocalError."""
 
     disk: Registry
     record: Record
     listing: Listing
     # By segment without stored digests, which has to be read whole for them.
-    _computed: dict[int, Digests] = field(default_factory=dict, init=False)
+    _computed: dict[int, Digests] = field(default_factory=dict)
 
     def digests(self, files: UserFiles, index: int) -> Digests:
         """The digests of a segment's small files, as far as they are known."""
@@ -202,8 +202,7 @@ def overlapping_copies(disk: Registry, source: DirectorySource) -> list[CachedDi
     return sorted(usable_among(copies, source), key=rank, reverse=True)
 
 
-@dataclass(slots=True)
-class Unfinished:
+class Unfinished(Struct):
     """A segment of which a copy has some small files, but not all.
 
     ``digests``: one for each file, concatenated; zeros for those still ``lacking``, which maps each

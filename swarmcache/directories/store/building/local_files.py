@@ -12,9 +12,9 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 
 from blake3 import blake3
+from msgspec import Struct, field
 
 from swarmcache.chunks import Manifest
 from swarmcache.directories.logic.plan import is_version, nameless_key
@@ -49,8 +49,7 @@ ENTRIES_PER_WANTED_MAX = 4
 SEGMENTS_MIN = 32  # so that a small directory is found too
 
 
-@dataclass
-class Assembly:
+class Assembly(Struct):
     """A pack in the making. ``missing``: the files whose places in ``data`` are not filled."""
 
     data: memoryview
@@ -68,8 +67,7 @@ class Assembly:
             rest = rest[entry.size_bytes :]
 
 
-@dataclass(frozen=True, slots=True)
-class _InCopy:
+class _InCopy(Struct, frozen=True):
     """A file of a copy that stands for the entry ``ours``."""
 
     ours: Entry
@@ -77,8 +75,7 @@ class _InCopy:
     digest: bytes
 
 
-@dataclass
-class _Places:
+class _Places(Struct):
     """Where some files are."""
 
     not_found: dict[bytes, Entry]  # by name, in order

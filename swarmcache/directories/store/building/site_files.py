@@ -11,8 +11,9 @@ import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from itertools import groupby
+
+from msgspec import Struct
 
 from swarmcache.directories.logic.indexes import span_of
 from swarmcache.directories.logic.overlaps import Size
@@ -34,8 +35,7 @@ from swarmcache.values.ids import NO_VERSION, Digest, VersionId
 _TOKEN_BYTES = 8
 
 
-@dataclass(frozen=True, slots=True)
-class SiteFile:
+class SiteFile(Struct, frozen=True):
     """The file ``theirs`` of a site copy, which can stand for the user's entry ``ours``."""
 
     ours: Entry

@@ -8,9 +8,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from itertools import compress
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.records.record import UNHASHED, CachedDirectory, Record
@@ -41,8 +42,7 @@ class PackAt(NamedTuple):
     digest: Digest
 
 
-@dataclass
-class WrittenFiles:
+class WrittenFiles(Struct):
     """The small files of one build. Thread-safe. Methods raise OSError and LocalError.
 
     ``_spend`` is told of the bytes and inodes that each finished segment takes.

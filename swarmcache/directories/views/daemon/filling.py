@@ -12,7 +12,8 @@ import os
 import stat
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.logic.provenance import has_mtime
@@ -53,8 +54,7 @@ _NAME_BYTES = 192
 _BATCH_ENTRIES = 512
 
 
-@dataclass
-class FillResult:
+class FillResult(Struct):
     """The result of a request.
 
     ``elsewhere``: the symbolic links that stand for a large file, each with its size and mtime.

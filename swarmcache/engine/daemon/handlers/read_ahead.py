@@ -12,7 +12,8 @@ Invariant: a closed connection has no entry.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.daemon.local.ipc import LocalConnection
@@ -21,8 +22,7 @@ from swarmcache.engine.wire.relay import is_bucket_path
 from swarmcache.errors import ReasonCode
 
 
-@dataclass(frozen=True, slots=True)
-class _Entry:
+class _Entry(Struct, frozen=True):
     size_bytes: int
     release: Callable[[], None]
 

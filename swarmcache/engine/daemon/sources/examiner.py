@@ -14,7 +14,8 @@ import socket
 import stat
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.engine.config import Config
@@ -52,8 +53,7 @@ _NFS = frozenset({"nfs", "nfs4"})
 EXPORTS_MAX = 4096
 
 
-@dataclass(frozen=True, slots=True)
-class SourceFile:
+class SourceFile(Struct, frozen=True):
     """A source's file version and the name of its file server.
 
     ``seen_s``: when it was examined, by ``time.monotonic``. It may have changed since.
@@ -64,8 +64,7 @@ class SourceFile:
     seen_s: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
-class SourceDirectory:
+class SourceDirectory(Struct, frozen=True):
     """A directory that a client may list. ``local``: it is on a disk of this node.
 
     ``immutable``: the settings say that it never changes. ``stable_inodes``: see ``FileSystem``.
@@ -78,8 +77,7 @@ class SourceDirectory:
     stable_inodes: bool
 
 
-@dataclass(frozen=True, slots=True)
-class _View:
+class _View(Struct, frozen=True):
     """What is derived from one mount table. ``storage`` caches ``_storage_of`` by directory."""
 
     mounts: dict[bytes, MountEntry]

@@ -18,6 +18,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from itertools import count
 
+from msgspec import Struct
+
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.engine.daemon.sources.reader import (
     Source,
@@ -61,8 +63,7 @@ class ReadFile:
         return self.version.size_bytes if self.place is None else self.place.stop - self.start_bytes
 
 
-@dataclass(frozen=True, slots=True)
-class _Piece:
+class _Piece(Struct, frozen=True):
     """One read in flight. ``is_last``: of its file. ``elapsed_s`` gives the read's duration.
 
     ``is_further``: it is outside the window; see ``logic/further_requests.py``.

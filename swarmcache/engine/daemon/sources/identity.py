@@ -15,10 +15,10 @@ from __future__ import annotations
 import logging
 import os
 import re
-from dataclasses import dataclass
 from functools import lru_cache
 
 from blake3 import blake3
+from msgspec import Struct
 
 from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, origin_with_identity
 from swarmcache.engine.config import Config
@@ -34,8 +34,7 @@ _NAMES_A_SERVER = re.compile(r"[^/]+:/|//[^/]+/")
 _BEEOND = "beegfs_ondemand"
 
 
-@dataclass(frozen=True, slots=True)
-class FileSystem:
+class FileSystem(Struct, frozen=True):
     """The file system of a path.
 
     ``home``: the only machine or user that sees it; empty if it is shared.

@@ -16,11 +16,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, wait
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field, replace
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
 from blake3 import blake3
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.engine.daemon.credentials import Credentials
@@ -42,8 +43,7 @@ from swarmcache.values.ids import Digest
 Owner = TypeVar("Owner")
 
 
-@dataclass(frozen=True, slots=True)
-class RangeSink:
+class RangeSink(Struct, frozen=True):
     """Receives a range. The callbacks run in several threads.
 
     ``lease_valid()`` is called before each read. ``write_piece(offset_bytes, piece)`` gets the
@@ -298,16 +298,14 @@ def _raise_gravest(calls: Sequence[Future[None]]) -> None:
         raise min(failures, key=lambda error: isinstance(error, LeaseExpired))
 
 
-@dataclass(slots=True)
-class Hashed(Generic[Owner]):
+class Hashed(Struct, Generic[Owner]):
     """What one call has finished: digests by chunk, and the owners of data that is now free."""
 
     digests: dict[int, Digest] = field(default_factory=dict)
     owners: list[Owner] = field(default_factory=list)
 
 
-@dataclass(slots=True)
-class _Head(Generic[Owner]):
+class _Head(Struct, Generic[Owner]):
     """The start of a piece, which continues a chunk of the piece before."""
 
     data: memoryview

@@ -20,9 +20,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import TypeVar
+
+from msgspec import Struct
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.config import Config, FileServerSettings
@@ -64,8 +65,7 @@ IDLE_BUFFERS_MAX_BYTES = 64 << 20  # of each size
 _idle: dict[int, deque[memoryview]] = {}  # by size
 
 
-@dataclass(frozen=True, slots=True)
-class Source:
+class Source(Struct, frozen=True):
     """A client's open file, with all calls that the daemon makes on it after its examination.
 
     ``client``: as whom to ask the file server. ``second_fd``: the same file, opened again with
@@ -143,8 +143,7 @@ class Source:
         return _pread(self.fd, buffer, offset)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class SourceAccess:
+class SourceAccess(Struct, frozen=True, eq=False):
     """The calls to a file server under one lease; see ``RangeSink`` for the callbacks."""
 
     threads: BulkheadPool

@@ -15,7 +15,6 @@ import socket
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 import msgspec
 
@@ -53,8 +52,7 @@ def source_for(fd: int, version: FileVersion, client: Credentials | None) -> Sou
     return kind(fd, version, client)
 
 
-@dataclass(frozen=True, slots=True)
-class RelayedSource(Source):
+class RelayedSource(Source, frozen=True):
     """An object, whose ``fd`` is a relay.
 
     The client has asked for the ETag during its call, and compares that of every reply. So the

@@ -13,8 +13,9 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial as bind
+
+from msgspec import Struct, field
 
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.engine.daemon.context import Context
@@ -50,8 +51,7 @@ READ_BUFFERS_MAX_BYTES = 1 << 40
 STEPS_PER_RANGE = 8
 
 
-@dataclass(slots=True)
-class LentFiles:
+class LentFiles(Struct):
     """The source descriptors that one lookup lends to its groups, by version id.
 
     ``owner`` is one reference count for all of them. ``arrived``: the files that groups have stored
@@ -64,8 +64,7 @@ class LentFiles:
     arrived: dict[VersionId, int] = field(default_factory=dict)
 
 
-@dataclass(slots=True)
-class _Download:
+class _Download(Struct):
     group: Group
     lent: LentFiles
     files: GroupFiles

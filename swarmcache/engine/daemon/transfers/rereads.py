@@ -14,7 +14,9 @@ import os
 import time
 from collections import OrderedDict
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
+
+from msgspec import Struct, field
 
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.disk import Cache
@@ -28,8 +30,7 @@ REREADS_MAX = 3  # per request
 FILES_MAX = 1024
 
 
-@dataclass(frozen=True, slots=True)
-class Reread:
+class Reread(Struct, frozen=True):
     """One read of a whole file. ``earlier_roots``: checksums of the copies that preceded it."""
 
     version: FileVersion
@@ -52,8 +53,7 @@ class Reread:
         return manifest is not None and manifest.root in self.earlier_roots
 
 
-@dataclass(slots=True)
-class History:
+class History(Struct):
     """The versions of one file that changed while they were read, and its latest reread."""
 
     failed: set[bytes] = field(default_factory=set)

@@ -26,7 +26,9 @@ import heapq
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.logic import waits
@@ -302,8 +304,7 @@ def progress_of(downloads: Mapping[VersionId, Fetching]) -> dict[VersionId, int]
     }
 
 
-@dataclass(slots=True)
-class Interest:
+class Interest(Struct):
     """Who wants a download: its users, their waiting requests, and their references.
 
     ``cancellations.py`` explains references, and decides when a download is cancelled.
@@ -380,8 +381,7 @@ class Interest:
         assert not (self.is_cancelled and self.requests), "a cancelled download has a request"
 
 
-@dataclass(slots=True)
-class Membership:
+class Membership(Struct):
     """A download's standing with the tracker. It changes independently of the download's phase.
 
     Invariant: only a download that has joined waits for a slot.
@@ -408,8 +408,7 @@ class Membership:
         self.paused = paused
 
 
-@dataclass(slots=True)
-class Progress:
+class Progress(Struct):
     """The facts from which the timeouts of one download are counted."""
 
     at_s: float  # the time of the last progress
@@ -444,8 +443,7 @@ class Progress:
         self.slow_at_s = now_s
 
 
-@dataclass(slots=True)
-class Queueing:
+class Queueing(Struct):
     """A download's waits for its turn: at busy peers, and for one of the node's pipelines.
 
     Such a download is *queued*, which is no stall. ``BusyPeers`` decides when it stops waiting
@@ -484,8 +482,7 @@ def unreachable_after_s(stall_s: float) -> float:
     return min(most_s, UNREACHABLE_AFTER_FRACTION * stall_s)
 
 
-@dataclass(slots=True)
-class Reports:
+class Reports(Struct):
     """When a download tells the tracker of chunks that it cannot get, and what it last said.
 
     The tracker then leases those chunks to this node, although a peer has them. ``torrents.py``

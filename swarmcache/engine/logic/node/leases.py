@@ -18,7 +18,8 @@ that expired before its renewal stays expired, since its slot may have gone to a
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.engine.wire.control import HeldLease, Lease
 from swarmcache.values.ids import VersionId
@@ -29,8 +30,7 @@ HUNG_S = 10.0
 PROGRESS_TIMEOUT_MAX_S = 16 * HUNG_S
 
 
-@dataclass(slots=True)
-class NodeLease:
+class NodeLease(Struct):
     """A range of chunks that this node may read until ``Leases.until_s``."""
 
     version_id: VersionId

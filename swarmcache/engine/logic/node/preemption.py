@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.engine.logic.node.events import CutPipeline, FetchChunk
 from swarmcache.engine.logic.node.fetching import Fetching
@@ -89,8 +90,7 @@ class PipelineRotation:
         assert all(map(self._flights.is_open, self._successors)), "a handover was missed"
 
 
-@dataclass(slots=True)
-class _Watched:
+class _Watched(Struct):
     """A pipeline that has long spans, and is not cut yet."""
 
     address: NodeAddress

@@ -23,8 +23,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
 from random import Random
+
+from msgspec import Struct
 
 from swarmcache.engine.logic.node.events import (
     AnswerNoSlot,
@@ -51,8 +52,7 @@ from swarmcache.engine.wire.control import (
 WRITE_OVERRUN_S = 0.5
 
 
-@dataclass(slots=True)
-class Write:
+class Write(Struct):
     """A file that a client wants to write."""
 
     write_id: bytes

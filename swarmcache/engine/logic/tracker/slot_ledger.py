@@ -52,6 +52,8 @@ class SlotLease(Struct):
 class LedgerWatch:
     """Observer of a ledger. This base class ignores everything."""
 
+    __slots__ = ()  # so that a Struct can derive from it
+
     def queued(self, ticket: bytes) -> None:
         """A ticket entered the queue."""
 

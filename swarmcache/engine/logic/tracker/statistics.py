@@ -15,8 +15,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, field, fields
 from typing import Any, TypeVar
+
+from msgspec import Struct, field
+from msgspec.structs import asdict
 
 from swarmcache.engine.logic.eviction_figures import combined, describe_evictions
 from swarmcache.engine.logic.tracker.slot_ledger import LedgerWatch
@@ -28,8 +30,7 @@ from swarmcache.errors import REASON_CODES, known_reason_code
 NODES_MAX = 1 << 16
 
 
-@dataclass(slots=True)
-class ServerCounters:
+class ServerCounters(Struct):
     """The counters of one file server."""
 
     reads: int = 0  # granted read leases
@@ -42,8 +43,7 @@ class ServerCounters:
     wait_max_s: float = 0.0  # the longest of them
 
 
-@dataclass(slots=True)
-class NodeCounters:
+class NodeCounters(Struct):
     """The sum of all nodes' ``NodeTotals`` and ``NodeIncrease.hit_bytes``."""
 
     requests: int = 0
@@ -53,8 +53,7 @@ class NodeCounters:
     from_peers_bytes: int = 0
 
 
-@dataclass(slots=True)
-class ServerStatistics(LedgerWatch):
+class ServerStatistics(Struct, LedgerWatch):
     """Collects one file server's counters."""
 
     owner: TrackerStatistics
@@ -310,19 +309,13 @@ class TrackerStatistics:
 Counters = TypeVar("Counters", ServerCounters, NodeCounters)
 
 
-# Precomputed, because ``fields`` and ``asdict`` would double the cost of ``check``.
-_NAMES = {
-    kind: tuple(each.name for each in fields(kind)) for kind in (ServerCounters, NodeCounters)
-}
-
-
 def _check_monotonic(before: Counters, after: Counters) -> None:
-    for name in _NAMES[type(after)]:
+    for name in after.__struct_fields__:
         assert getattr(after, name) >= getattr(before, name) >= 0, f"{name} has decreased"
 
 
 def _increase(before: Counters, after: Counters) -> Counters:
-    grown = {name: getattr(after, name) - getattr(before, name) for name in _NAMES[type(after)]}
+    grown = {name: getattr(after, name) - getattr(before, name) for name in after.__struct_fields__}
     return type(after)(**grown)
 
 
@@ -347,7 +340,7 @@ def statistics_line(report: Statistics) -> str:
 
 
 def _active(server: Mapping[str, Any]) -> bool:
-    return any(server[each.name] for each in fields(ServerCounters)) or server["waiting"] > 0
+    return any(server[name] for name in ServerCounters.__struct_fields__) or server["waiting"] > 0
 
 
 def _server_text(server: ServerReport) -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol
+
+from msgspec import Struct
 
 from swarmcache.engine.logic.tracker.file_servers import ServerRecord
 from swarmcache.engine.logic.tracker.grants import Grants
@@ -24,8 +25,7 @@ from swarmcache.values.usage import NO_USAGE
 NAMED_MAX = 512
 
 
-@dataclass(frozen=True, slots=True)
-class TrackerView:
+class TrackerView(Struct, frozen=True):
     """Read-only references to the tracker's parts, valid until its next event.
 
     It copies nothing per node.

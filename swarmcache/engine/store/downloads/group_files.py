@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from swarmcache.chunks import Manifest, TinyFile
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.groups import (
@@ -27,8 +29,7 @@ from swarmcache.system.service.buffers import copy, own_buffer
 from swarmcache.values.ids import Digest, VersionId
 
 
-@dataclass(frozen=True, slots=True)
-class HashedFragment:
+class HashedFragment(Struct, frozen=True):
     """Bytes of one file, with the concatenated digests of its own chunks in them."""
 
     fragment: Fragment
@@ -43,6 +44,7 @@ class GroupFiles:
     member_ids: Sequence[VersionId]
     layout: GroupLayout
     digests: dict[int, Digest] = field(default_factory=dict)
+    buffers: MemberBuffers = field(init=False)
 
     def __post_init__(self) -> None:
         self.buffers = MemberBuffers(self.layout)
@@ -203,8 +205,7 @@ class GroupSource(BufferedSource):
         return True
 
 
-@dataclass(slots=True)
-class _Buffer:
+class _Buffer(Struct):
     data: memoryview
     missing: set[int]  # chunks
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.engine.layout.manifest_files import (
@@ -39,8 +40,7 @@ JOURNAL_SUFFIX = ".chunks"
 HEADER_MAX_BYTES = 64 * 1024  # far more than a journal's header with the longest path
 
 
-@dataclass(frozen=True, slots=True)
-class ListedPartial:
+class ListedPartial(Struct, frozen=True):
     """A partial file. ``requester``: the user who is charged for it; unknown after a restart."""
 
     version: FileVersion

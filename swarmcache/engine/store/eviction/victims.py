@@ -16,8 +16,10 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from itertools import chain, product, tee
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmcache.directories.records.record import Record
 from swarmcache.directories.store.eviction import DirectoryEviction, Summary
@@ -66,8 +68,7 @@ def note_use(index: CacheIndex, used_s: Mapping[VersionId, float]) -> None:
         log.info("%s", error)
 
 
-@dataclass(slots=True)
-class _Queue:
+class _Queue(Struct):
     """Reads candidates lazily, oldest first, from ``rest`` into ``offered`` for the policy."""
 
     rest: Iterator[Candidate]
@@ -456,8 +457,7 @@ def _by_use(*sources: Iterable[Candidate]) -> Iterator[Candidate]:
     return iter(heapq.merge(*sources, key=lambda candidate: candidate.last_used_s))
 
 
-@dataclass(frozen=True, slots=True)
-class IdlePartial:
+class IdlePartial(Struct, frozen=True):
     """An idle partial file. ``users``: the user who is charged for it, if any."""
 
     version_id: VersionId

@@ -13,8 +13,9 @@ cache.
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
 from enum import IntEnum
+
+from msgspec import Struct
 
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.system.files.disk_calls import Stamp
@@ -31,8 +32,7 @@ class Trust(IntEnum):
     DURABLE = 2
 
 
-@dataclass(frozen=True, slots=True)
-class Replica:
+class Replica(Struct, frozen=True):
     """One row: a complete copy of a file version.
 
     ``path``: the real path of the source. ``stored_bytes``: the disk space of the copy. ``stamp``:
@@ -56,8 +56,7 @@ class Replica:
         return self.trust > Trust.DOUBTFUL
 
 
-@dataclass(frozen=True, slots=True)
-class ListedReplica:
+class ListedReplica(Struct, frozen=True):
     """One replica in a listing, with the users who have links and the uids that pinned it.
 
     At most ``USERS_MAX`` of each are listed. ``CacheListing`` sets ``root``, the cache directory,
@@ -77,8 +76,7 @@ class ListedReplica:
         return [b"/".join((self.root, user)) + self.replica.path for user in users]
 
 
-@dataclass(slots=True)
-class Occupant:
+class Occupant(Struct):
     """A replica as far as it takes room."""
 
     version_id: VersionId
@@ -95,8 +93,7 @@ class Occupant:
         return self.names.split("/")
 
 
-@dataclass(frozen=True, slots=True)
-class Surveyed:
+class Surveyed(Struct, frozen=True):
     """One replica or cached directory in a survey of all. ``path``: real path of the source."""
 
     version_id: CopyId

@@ -12,14 +12,13 @@ that if the clock was set while the machine was off.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 # Drift and NTP slewing between two readings stay below this.
 STEP_MAX_S = 60.0
 
 
-@dataclass(frozen=True, slots=True)
-class ClockReading:
+class ClockReading(Struct, frozen=True):
     """One reading of the clocks. ``wall_s``: since the epoch; ``up_s``: since boot ``boot_id``.
 
     ``steady_since_s``: the wall-clock time of the last detected step.

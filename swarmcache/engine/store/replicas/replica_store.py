@@ -21,8 +21,9 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
+
+from msgspec import Struct, field
 
 from swarmcache.chunks import FileVersion, Manifest, sparse_data_bytes
 from swarmcache.directories.logic.overlaps import Size
@@ -48,16 +49,14 @@ Result = TypeVar("Result")
 GIVE_WAY_MAX_S = 5.0  # for one piece and the scrubber's pause after it, unless the disk hangs
 
 
-@dataclass(frozen=True, slots=True)
-class Damaged:
+class Damaged(Struct, frozen=True):
     """A quarantined copy, whose chunks must be checked, and fetched again if they are corrupt."""
 
     version: FileVersion
     chunk_size_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class Hidden:
+class Hidden(Struct, frozen=True):
     """The links that a repair may restore: their source's directory, and their users.
 
     ``given_up``: former ``users`` who have got a file beside it, and whose clients are yet to hear

@@ -22,9 +22,10 @@ Invariant: the interval between requests lies between ``FAST_SYNC_S`` and ``QUIE
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from itertools import filterfalse
 from random import Random
+
+from msgspec import Struct
 
 from swarmcache.membership.logic.gossip.events import GossipEffect
 from swarmcache.membership.logic.gossip.members import Members
@@ -285,8 +286,7 @@ class SyncReplies:
             self._outbox.send(sender, encode_statuses(stay(sender), known), effects)
 
 
-@dataclass(slots=True)
-class Missing:
+class Missing(Struct):
     """``sender``: the node that sent the record. ``limit``: how far to forward the record when the
     profile arrives."""
 

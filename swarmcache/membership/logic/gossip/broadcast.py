@@ -34,9 +34,10 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple, TypeVar
+
+from msgspec import Struct, field
 
 from swarmcache.engine.logic.timers import Timers
 from swarmcache.membership.logic.gossip.events import GossipEffect
@@ -101,8 +102,7 @@ class Route(NamedTuple):
     wait_s: float
 
 
-@dataclass(slots=True)
-class Batch:
+class Batch(Struct):
     """The updates that are queued for one target.
 
     ``claims`` and ``statuses`` are keyed by the end of the ring segment that the target must cover.
@@ -124,8 +124,7 @@ class Batch:
         return sum(map(len, self.statuses.values()))
 
 
-@dataclass(slots=True)
-class Flight:
+class Flight(Struct):
     """An unacked datagram. ``began_s``: the time of its first try. ``withheld``: the accusations of
     its batch that were left out, with their limits."""
 

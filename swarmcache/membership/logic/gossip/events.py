@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from swarmcache.membership.logic.gossip.records import NodeStatus
 from swarmcache.system.logic.time_passed import TimePassed
@@ -15,23 +16,20 @@ CONNECT_S = 1.0
 # --- events -------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class DatagramReceived:
+class DatagramReceived(Struct):
     """An authenticated payload. ``sender_id``: the ``node_id`` from its envelope."""
 
     sender_id: bytes
     payload: bytes
 
 
-@dataclass(slots=True)
-class StatusMeasured:
+class StatusMeasured(Struct):
     """This node's current status. It is published early if it has changed significantly."""
 
     status: NodeStatus
 
 
-@dataclass(slots=True)
-class SeedsKnown:
+class SeedsKnown(Struct):
     """Addresses of nodes that are probably alive, from the tracker or the peers file. The more
     often they come, the sooner a partition heals."""
 
@@ -46,16 +44,14 @@ class ConnectOutcome(Enum):
     UNKNOWN = 3
 
 
-@dataclass(slots=True)
-class ConnectTried:
+class ConnectTried(Struct):
     """The result of ``TryConnect``."""
 
     node: str
     outcome: ConnectOutcome
 
 
-@dataclass(slots=True)
-class Leaving:
+class Leaving(Struct):
     """The daemon is shutting down. Send the returned datagrams, then stop."""
 
 
@@ -66,23 +62,20 @@ GossipEvent: TypeAlias = (
 # --- effects ------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class SendDatagram:
+class SendDatagram(Struct):
     """Send this to the UDP port of ``address``, an advertised ``host:port``."""
 
     address: str
     payload: bytes
 
 
-@dataclass(slots=True)
-class TryConnect:
+class TryConnect(Struct):
     """Connect to a node's control port within ``CONNECT_S``, and close immediately."""
 
     node: str
 
 
-@dataclass(slots=True)
-class MembersChanged:
+class MembersChanged(Struct):
     """The nodes that have become alive, and those that have died or left."""
 
     alive: list[str]

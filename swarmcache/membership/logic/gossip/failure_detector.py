@@ -17,7 +17,8 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.engine.logic.timers import Timers
 from swarmcache.membership.logic.gossip.view import View
@@ -47,8 +48,7 @@ HELP_NACK_S = 0.4
 HELP_S = 2.0
 
 
-@dataclass(slots=True)
-class Probe:
+class Probe(Struct):
     """A probe in progress.
 
     ``final``: the last probe of a suspect before it is declared dead. ``pings``: direct pings sent.
@@ -69,8 +69,7 @@ class Probe:
     refused: bool = False
 
 
-@dataclass(slots=True)
-class ProbeResult:
+class ProbeResult(Struct):
     """The result of a probe. ``reliable``: this node is healthy enough to trust a failure."""
 
     probe: Probe
@@ -78,8 +77,7 @@ class ProbeResult:
     reliable: bool
 
 
-@dataclass(slots=True)
-class Probes:
+class Probes(Struct):
     """One node's probes in progress.
 
     ``timers`` belongs to ``Gossip``. On "ping" it calls ``due``, on "nack" it sends a nack to the

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
 from random import Random
+
+from msgspec import Struct
 
 from swarmcache.membership.logic.gossip.payloads import encode_profiles, encode_statuses, stay
 from swarmcache.membership.logic.gossip.records import (
@@ -36,8 +37,7 @@ URGENT_S = 1.0
 CHANGED_PART = 0.02
 
 
-@dataclass(frozen=True, slots=True)
-class MemberRecord:
+class MemberRecord(Struct, frozen=True):
     """This node's view of a node. ``profile`` and ``status`` are None until they are received.
 
     ``heard_at_s``: when the node made its latest known record, on our clock.

@@ -23,9 +23,10 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from swarmcache.errors import BadMessage
 from swarmcache.membership.logic.gossip.records import (
@@ -78,60 +79,52 @@ MEMORY_LEVEL = 3
 INFLATED_MAX_BYTES = 1 + TOGETHER_MAX * (ROW_BYTES + PROFILE_MAX_BYTES)
 
 
-@dataclass(slots=True)
-class Ping:
+class Ping(Struct):
     """A direct probe. It carries the sender's ``address``, which the receiver may not know."""
 
     number: int
     address: str
 
 
-@dataclass(slots=True)
-class Ack:
+class Ack(Struct):
     """The reply to ``Ping`` or ``PingFor``: the target is alive."""
 
     number: int
 
 
-@dataclass(slots=True)
-class PingFor:
+class PingFor(Struct):
     """SWIM's ping-req: asks the receiver to ping ``target``."""
 
     number: int
     target: int
 
 
-@dataclass(slots=True)
-class Nack:
+class Nack(Struct):
     """Lifeguard's reply to ``PingFor``: the helper is alive but has no ack from the target yet."""
 
     number: int
 
 
-@dataclass(slots=True)
-class Numbered:
+class Numbered(Struct):
     """Asks the receiver to ack this datagram with ``Received``."""
 
     number: int
 
 
-@dataclass(slots=True)
-class Received:
+class Received(Struct):
     """Acks these datagrams."""
 
     numbers: Sequence[int]
 
 
-@dataclass(slots=True)
-class Rumours:
+class Rumours(Struct):
     """To be forwarded to all nodes between the receiver and ``limit`` on the ring."""
 
     limit: int
     rumours: list[Rumour]
 
 
-@dataclass(slots=True)
-class Statuses:
+class Statuses(Struct):
     """To be forwarded to all nodes between the receiver and ``limit`` on the ring.
 
     ``packed``: the concatenated records. ``records`` decodes them, which is slower.
@@ -146,29 +139,25 @@ class Statuses:
         return [read_status(self.packed[at : at + STATUS_BYTES]) for at in starts]
 
 
-@dataclass(slots=True)
-class Profiles:
+class Profiles(Struct):
     """The reply to ``ProfilesWanted``."""
 
     profiles: list[NodeProfile]
 
 
-@dataclass(slots=True)
-class ProfilesWanted:
+class ProfilesWanted(Struct):
     """Asks for the profiles of these nodes."""
 
     subjects: list[int]
 
 
-@dataclass(slots=True)
-class StatusesWanted:
+class StatusesWanted(Struct):
     """Requests the status records of these nodes, which are overdue at the sender."""
 
     subjects: list[int]
 
 
-@dataclass(slots=True)
-class Digests:
+class Digests(Struct):
     """A checksum of the sender's members per bucket; requests the records of buckets that differ.
 
     ``answered``: this is itself a reply, and must not be answered with more digests.
@@ -178,15 +167,13 @@ class Digests:
     answered: bool
 
 
-@dataclass(slots=True)
-class Introductions:
+class Introductions(Struct):
     """The reply to ``IntroductionsWanted``, possibly empty. It is not forwarded."""
 
     members: list[Introduction]
 
 
-@dataclass(slots=True)
-class IntroductionsWanted:
+class IntroductionsWanted(Struct):
     """Requests the members that the sender lacks from ``start`` up to ``limit`` on the ring; the
     whole ring if they are equal.
 

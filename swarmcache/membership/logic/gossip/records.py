@@ -18,12 +18,12 @@ Decoding a profile raises only BadMessage, for any input.
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
 from typing import NamedTuple
 
 from blake3 import blake3
+from msgspec import Struct
 
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.errors import BadMessage
@@ -79,8 +79,7 @@ class MemberState(Enum):
     LEFT = 3
 
 
-@dataclass(frozen=True, slots=True)
-class NodeProfile:
+class NodeProfile(Struct, frozen=True):
     """A node's rarely changing attributes. ``address.node`` is its TCP and UDP address."""
 
     address: NodeAddress
@@ -93,8 +92,7 @@ class NodeProfile:
         return hash(self.address.node)
 
 
-@dataclass(frozen=True, slots=True)
-class NodeStatus:
+class NodeStatus(Struct, frozen=True):
     """A node's frequently changing attributes.
 
     ``held_digest``: a truncated digest of its set of replicas, which shows only that the set has

@@ -21,10 +21,11 @@ Invariants:
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from enum import Enum
 from random import Random
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from swarmcache.engine.logic.timers import Timers
 from swarmcache.membership.logic.gossip.records import (
@@ -80,8 +81,7 @@ class Claim(NamedTuple):
         return pack_rumour(Rumour(*self[:5], age_units(now_s - self.since_s)))
 
 
-@dataclass(slots=True)
-class Suspicion:
+class Suspicion(Struct):
     """The suspicion of one member.
 
     ``origins``: the nodes that suspect it, each with the reach of its claim. ``mine``: this node is
@@ -102,8 +102,7 @@ class Suspicion:
         return death.since_s >= max(self.heard_s + WARNED_S, self.doubted_s + MARGIN_S)
 
 
-@dataclass(slots=True)
-class Tombstone:
+class Tombstone(Struct):
     """A former member that died or left. ``origins``: as in ``Suspicion``."""
 
     claim: Claim

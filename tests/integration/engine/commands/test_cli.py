@@ -350,7 +350,7 @@ def test_a_get_imports_no_slow_module(
     assert "not cached" not in imports
     assert "swarmcache.engine.client.route" in modules
     assert not {f"swarmcache.engine.client.{it}" for it in ("by_mount", "parallel_parts")} & modules
-    heavy = {"typer", "rich", "msgspec", "asyncio", "socket", "logging", "argparse"}
+    heavy = {"typer", "rich", "msgspec", "asyncio", "socket", "logging", "argparse", "dataclasses"}
     assert heavy & modules == set()
 
 

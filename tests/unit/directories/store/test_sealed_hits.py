@@ -4,9 +4,9 @@ import copy
 import os
 import stat
 import time
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from swarmcache.directories.store import checks
 from swarmcache.engine.wire.local import ViewNews

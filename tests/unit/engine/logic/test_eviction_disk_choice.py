@@ -1,9 +1,9 @@
 """Which disk evicts for a new copy."""
 
-from dataclasses import replace
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from swarmcache.engine.logic.eviction import Candidate, Offer, choose_victims, order_offers
 

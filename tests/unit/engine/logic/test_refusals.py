@@ -1,10 +1,10 @@
 """The words of a refusal for lack of room, over all causes and readers."""
 
 from collections import Counter
-from dataclasses import replace
 from itertools import product
 
 import pytest
+from msgspec.structs import replace
 
 from swarmcache.engine.logic.refusals import (
     InBucket,

@@ -1,9 +1,9 @@
 """Which directories count as temporary. See also tests/cluster/test_site_layouts.py."""
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.places import is_temporary

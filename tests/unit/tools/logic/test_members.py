@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.membership.logic.gossip.members import MemberRecord

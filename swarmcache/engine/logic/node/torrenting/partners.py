@@ -11,7 +11,8 @@ Invariant: a partner is connected, or being dialled, or has a timer to be dialle
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.engine.logic.node.events import DialPeer, HangUp, NodeEffect, WarnUnreachable
 from swarmcache.engine.logic.timers import Timers, backoff_s
@@ -28,8 +29,7 @@ IGNORED_MAX = 256
 UNREACHABLE_S = 60.0
 
 
-@dataclass(slots=True)
-class Partner:
+class Partner(Struct):
     """A node that shares a torrent with this one, or did until recently."""
 
     address: NodeAddress
@@ -222,8 +222,7 @@ class Partners:
             effects.append(HangUp(partner.address.node))
 
 
-@dataclass(frozen=True, slots=True)
-class Outage:
+class Outage(Struct, frozen=True):
     """Why a peer is unreachable."""
 
     reason: str

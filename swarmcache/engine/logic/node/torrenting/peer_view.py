@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import heapq
 import math
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.engine.logic.node.torrenting.upload_slots import LAG_CHUNKS
 from swarmcache.engine.logic.timers import backoff_s
@@ -22,8 +23,7 @@ FAILURE_BACKOFF_S = 1.0
 FAILURE_BACKOFF_MAX_S = 30.0
 
 
-@dataclass(slots=True)
-class PeerView:
+class PeerView(Struct):
     """A download's view of one partner. Each group of fields names the class that keeps it."""
 
     # Download

@@ -14,7 +14,8 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 from swarmcache.engine.logic.node.events import (
@@ -47,8 +48,7 @@ FetchEnded = (
 )
 
 
-@dataclass(slots=True, eq=False)
-class Pipeline:
+class Pipeline(Struct, eq=False):
     """The requests of one download on one connection to a peer."""
 
     node: str

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.chunks import full_mask
 from swarmcache.engine.logic.node.events import CheckCopy, LoadManifest, NodeEffect, SendToPeer
@@ -27,8 +28,7 @@ CHECK_AGAIN_S = 3600.0
 CHECKED_MAX = 1024
 
 
-@dataclass(slots=True)
-class Seed:
+class Seed(Struct):
     """A replica that is being offered."""
 
     digests: Sequence[Digest] | None = None  # None until the manifest is loaded

@@ -24,7 +24,8 @@ Invariant: at most ``uploads_max`` requests are served, and at most ``WAITING_MA
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.values.ids import VersionId
 
@@ -48,8 +49,7 @@ def idle_after_s(upload_s: float) -> float:
     return min(max(IDLE_FRACTION * upload_s, IDLE_MIN_S), IDLE_MAX_S)
 
 
-@dataclass(slots=True, eq=False)
-class Upload:
+class Upload(Struct, eq=False):
     """A receiver that is served or waits."""
 
     version_id: VersionId

@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.engine.logic.node.torrenting.peer_view import PeerView
 from swarmcache.engine.logic.node.torrenting.pipelines import Pipeline
 
 
-@dataclass(slots=True)
-class Span:
+class Span(Struct):
     """Consecutive chunks that are requested together."""
 
     first: int

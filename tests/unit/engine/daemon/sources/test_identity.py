@@ -1,12 +1,12 @@
 """Which files two nodes take for the same one."""
 
 import os
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from blake3 import blake3
+from msgspec.structs import replace
 
 from swarmcache.chunks import FileVersion, origin_of
 from swarmcache.engine.config import load

@@ -14,6 +14,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.logic.claims import Job
@@ -190,7 +191,7 @@ def test_the_order_is_right_across_pages_of_the_index(
     for number in range(count):
         index.insert(
             [
-                dataclasses.replace(
+                replace(
                     row,
                     version_id=number.to_bytes(32, "big"),
                     trust=Trust.DOUBTFUL,
