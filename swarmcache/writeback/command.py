@@ -37,7 +37,7 @@ def cp(
     bundle: BundleOption = None,
     register: Annotated[
         bool,
-        typer.Option("--register/--no-register", help="Also cache the copied file on this node."),
+        typer.Option("--register/--no-register", help="Cache results above 256 KiB on this node."),
     ] = True,
     timeout: Annotated[
         float | None,
@@ -55,7 +55,7 @@ def cp(
     never replaces the file that it leads to.
 
     Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
-    and renamed into place, with the mode and modification time of SRC. The destination file is also
+    and renamed into place, with the mode and modification time of SRC. A file above 256 KiB is also
     cached on this node if there is room, without a second transfer. If the daemon or tracker is
     unavailable, the file is still copied, with a notice.
 

@@ -58,7 +58,7 @@ def copy_files(
     and with None the suffix decides. ``recursive``: copy directories, with an outcome for each
     failure and each file that is copied or compared; a destination that is an unfinished copy of
     the only source is completed. ``update``: skip a file whose destination is newer, or has its age
-    and size. ``register``: make the copies replicas. ``timeout_s`` covers the whole call.
+    and size. ``register``: cache the copies above 256 KiB. ``timeout_s`` covers the whole call.
     ``on_progress`` is called in bursts, ``progress_pause_s`` apart. ``on_target`` gets the path
     that each source will have, in another thread.
 

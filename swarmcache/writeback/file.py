@@ -1,4 +1,4 @@
-"""Copies one file to a file server atomically and under a slot, and caches it on this node.
+"""Copies one file to a file server atomically and under a slot, and caches a large one here.
 
 The client writes with the user's rights. The daemon grants the time in which it may write
 (``slot.py``), and afterwards builds a replica from the local source. If the daemon can do neither,
@@ -41,7 +41,7 @@ from swarmcache.writeback.dirty_pages import Writeback, writeback_for
 from swarmcache.writeback.link_targets import replaced_copy
 from swarmcache.writeback.permissions import Permissions
 from swarmcache.writeback.pipeline import Position, Step
-from swarmcache.writeback.replica import WaitingOffers, Written, offer
+from swarmcache.writeback.replica import Written, needs_replica, offer
 from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.writeback.source_changes import (
     MARKER_MAX_BYTES,
@@ -94,7 +94,7 @@ class FileCopy:
         self.is_same_file = False  # likewise: the source leads to the destination
         self.changed_to: os.stat_result | None = None  # the source, if it was written meanwhile
         self.kept: os.stat_result | None = None  # the destination, if it proved to be up to date
-        self.published: Written | None = None  # by ``copy``, if it is to become a replica
+        self.published: Written | None = None  # by ``copy``
         self._accepts = accepts
         self._capture = capture
         self._run = run
@@ -106,17 +106,19 @@ class FileCopy:
         self._temporary = ""  # the name of the temporary file, while it exists
         self._renaming = False
         self._in_place = False
+        self._has_ended = False
+        self._begun_ns: int | None = None  # of its writing, by the wall clock
         self._is_time_moved = False
         self._is_source_open = False  # for writing, before its first byte was read
 
     def abandoned(self, reason: str) -> CopyOutcome:
         """The outcome if the copy is stuck now. Called in the caller's thread."""
         outcome = replace(self.outcome, notes=list(self.outcome.notes))
-        if self.published and self.published.is_offered:
+        if self._has_ended:
             return outcome
 
         if self._in_place:
-            outcome.not_registered = reason if self._run.register else ""
+            outcome.not_registered = reason if self._is_to_be_cached() else ""
         elif self._renaming:
             outcome.error = f"{reason}; the complete copy may still replace the destination"
         else:
@@ -125,8 +127,8 @@ class FileCopy:
             outcome.notes.append(f"{self._temporary} may remain beside it until the next copy")
         return outcome
 
-    def copy(self, offers: WaitingOffers) -> None:
-        """Copy the file and record the result in ``outcome``. Its offer may wait in ``offers``."""
+    def copy(self) -> None:
+        """Copy the file and record the result in ``outcome``."""
         with ExitStack() as stack:
             try:
                 source = self._open_source(stack)
@@ -141,15 +143,10 @@ class FileCopy:
                 return
 
             self._position.passed(Step.RENAMED, Step.DATA_SYNCED, Step.SYNCED)
-            if not self._run.register:
-                return
-
             self.published = self._written(place.path, b"")
-            if self._position.overlaps and source.size_bytes <= TINY_FILE_MAX_BYTES:
-                offers.add(self.published, fd, source.fd)
-            else:
-                offers.offer()  # or they would wait for the replica of a large file
+            if self.published.is_to_be_cached:
                 offer(self._run, self.published, fd, source.fd)
+            self._has_ended = True
 
     def stage(self, target: bytes, staged_path: Callable[[bytes], bytes]) -> Written | None:
         """Copy the file without publishing it. Returns None after an error, or with ``kept``.
@@ -212,7 +209,12 @@ class FileCopy:
         source_status = self._capture.status if self._capture else self._found
         written = Written(self.outcome, path, staged, self._status, source_status, digest)
         written.is_backdated = self._is_source_open
+        written.is_new = self._begun_ns is not None
+        written.is_to_be_cached = self._is_to_be_cached()
         return written
+
+    def _is_to_be_cached(self) -> bool:
+        return self._run.register and needs_replica(self._status, self._begun_ns)
 
     def _open_source(self, stack: ExitStack) -> Source:
         """Open the source. Raises SourceUnreadable, CopyFailed."""
@@ -283,6 +285,7 @@ class FileCopy:
             return None
 
         self.outcome.notes.append("the destination was already identical")
+        self._status = place.former or self._found  # for ``abandoned``
         self._in_place = True
         if not is_protected:
             self._set_permissions(source, place, fd)
@@ -366,6 +369,7 @@ class FileCopy:
         self.outcome.unsupervised = slot.reason
 
     def _write(self, slot: HeldSlot, source: Source, place: Place, fd: int) -> None:
+        self._begun_ns = time.time_ns()
         if not self._content.copy(slot, source, self._found, fd, self._writeback(source, place)):
             present = os.fstat(source.fd)
             self.source_grew = has_grown(self._found, present)
@@ -405,7 +409,7 @@ class FileCopy:
         whole-second timestamps, such as Lustre. Finer ticks have passed by the end of the copy.
         """
         self._wait_for_moved_time()
-        if not self._run.register or slot.reason:
+        if not self._is_to_be_cached() or slot.reason:
             return
 
         mtime_ns = self._status.st_mtime_ns

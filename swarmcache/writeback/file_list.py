@@ -7,6 +7,7 @@ those of copying one after another.
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
@@ -21,7 +22,8 @@ from swarmcache.writeback.link_targets import (
     is_relocated_copy,
 )
 from swarmcache.writeback.pipeline import OrderedWrites, Position, Step
-from swarmcache.writeback.replica import WaitingOffers
+from swarmcache.writeback.replica import Written
+from swarmcache.writeback.reports import report
 from swarmcache.writeback.session import CopyOutcome, Run
 from swarmcache.writeback.target import TAKEN, real_place
 from swarmcache.writeback.updates import is_up_to_date, notes_on_skip, status_of
@@ -38,7 +40,7 @@ class ListCopy:
         self._pairs = pairs
         self._destination = destination
 
-        self._offers = WaitingOffers(run)
+        self._untold: deque[tuple[bytes, Written]] = deque()  # for the daemon, with real paths
         self._reported_count = 0
         self._unreported: dict[int, FileCopy] = {}  # those that have begun, by index
         self._outcomes: dict[bytes, CopyOutcome] = {}  # by target
@@ -49,17 +51,18 @@ class ListCopy:
         """Yield the outcome of each source, in order."""
         self._run.abandoned = self._abandoned
         writes = OrderedWrites(self._copy_file, self._pairs)
-        with closing(self._offers), closing(writes.results()) as outcomes:
+        with closing(writes.results()) as outcomes:
             for index, outcome in enumerate(outcomes):
-                published = self._unreported[index].published
-                if published and not published.is_offered:
-                    if len(self._outcomes) < len(self._pairs):
-                        self._offers.linger()
-                    self._offers.offer()
+                if any(file.outcome is outcome for _, file in self._untold.copy()):
+                    self._tell_daemon()
 
                 self._reported_count += 1
                 del self._unreported[index]
                 yield outcome
+
+    def _tell_daemon(self) -> None:
+        """Report all files that are in place by now, so that they share one request."""
+        report(self._run, dict(self._untold.popleft() for _ in range(len(self._untold))))
 
     def _copy_file(self, pair: tuple[bytes, bytes], position: Position) -> CopyOutcome:
         source, target = pair
@@ -89,8 +92,9 @@ class ListCopy:
             if note := self._why_target_stays(source, real_source, real_target):
                 copy.outcome.note(note)
                 return copy.outcome
-            copy.copy(self._offers)
-            self._offers.limit()
+            copy.copy()
+            if copy.published:
+                self._untold.append((real_target, copy.published))
 
         if copy.is_same_file and is_other_link(source, target):
             copy.outcome.error = ""

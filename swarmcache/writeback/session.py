@@ -71,7 +71,7 @@ class Run:
     """The state that the copies of one call share, in any of its threads.
 
     ``end_s``: their deadline. ``fault``: why the daemon is no longer contacted, so that a hung
-    daemon costs one timeout in all. ``register``: the copies become replicas.
+    daemon costs one timeout in all. ``register``: the large copies become replicas.
     ``update``: files whose destination is up to date are skipped.
     ``abandoned(reason)``: returns the remaining outcomes if the work in progress hangs. The
     caller's thread calls it. ``queueing``: held by the one copy that waits for the slot and reports
@@ -91,7 +91,6 @@ class Run:
         self.fault = ""
         self.file_numbers = itertools.count()  # for the progress of a tree
         self.modes = Modes()
-        self.is_batch_refused = False  # of offers; the single ones then report the cause
         self.writeback_for: Callable[[int], Writeback] = cache(writeback_for)  # one per device
         self.window = SharedWindow()
         self.queueing = threading.Lock()

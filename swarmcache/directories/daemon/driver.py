@@ -241,9 +241,10 @@ class RequestDriver:
     async def _perform(self, operation: ev.Operation) -> ev.RequestEvent:
         match operation:
             case ev.Recall():
-                return await self._in_thread(self._recall, operation.oldest_s)
+                oldest_s = await self._after_results(operation.oldest_s)
+                return await self._in_thread(self._recall, oldest_s)
             case ev.FindSnapshot():
-                return await self._find_snapshot(operation.oldest_s)
+                return await self._find_snapshot(await self._after_results(operation.oldest_s))
             case ev.ScanSource():
                 return await self._scan(operation)
             case ev.PublishSnapshot():
@@ -282,6 +283,13 @@ class RequestDriver:
         return await self._context.on_directory(self._user.uid, self._source.root, function, *args)
 
     # --- the snapshot ---------------------------------------------------------------------------
+
+    async def _after_results(self, oldest_s: float) -> float:
+        """The start of the oldest scan that will do: it must have seen the user's own results."""
+        if not self.machine.goal.stale_s:
+            return oldest_s
+        latest_s = await self._in_thread(self._store.latest_result_s, self._user, self._source.root)
+        return max(oldest_s, now_s() - max(0.0, time.time() - latest_s))
 
     async def _find_snapshot(self, oldest_s: float) -> ev.SnapshotFound | ev.ScanRightGranted:
         """Ask the tracker for a scan that began at ``oldest_s`` or later, or the right to scan."""

@@ -99,10 +99,14 @@ class ReplicaCopy:
                 same = source_for(file_fd, self._version, client).is_same()
             if not same:
                 raise SourceChanged("the file was changed meanwhile")
+
+            trees, path = self._cache.trees, self._version.path
+            replacing = [user for user in self._users if not trees.may_be_read(user, path)]
             with self._lock:
                 self._require_wanted()
                 partial.seen_s = None
-                partial.publish(self._users)
+                partial.users += self._users  # linked if the name is free
+                partial.publish(replacing)
                 self._published = True
         except BaseException:
             partial.discard()

@@ -1,4 +1,4 @@
-"""Handles the requests of ``cp``: a write slot, and a replica of the file that was written.
+"""Handles the requests of ``cp``: a write slot, the report of its results, and their replicas.
 
 The client writes by itself, with its user's permissions. The daemon derives the file server from
 the directory's descriptor and relays the state machine's grants. The slot ends when the connection
@@ -6,6 +6,9 @@ closes, however the client exits.
 
 Only a client that has the file open for writing may offer a replica. A mere reader must not decide
 which bytes other users get.
+
+A replica does not take the place of a copy that a job may read. Small results get no replica, so
+that job would find a new ``x.bam`` beside its old ``x.bai``. The next request renews both.
 
 Invariant: the client's file descriptors are closed when its request ends.
 """
@@ -48,7 +51,14 @@ from swarmcache.engine.logic.node.events import (
 from swarmcache.engine.logic.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.engine.logic.node.writes import WRITE_OVERRUN_S
 from swarmcache.engine.logic.size_classes import size_class
-from swarmcache.engine.wire.local import NoSlot, OfferReplica, Slot, SlotHeard, WriteSlot
+from swarmcache.engine.wire.local import (
+    NoSlot,
+    NoteResults,
+    OfferReplica,
+    Slot,
+    SlotHeard,
+    WriteSlot,
+)
 from swarmcache.errors import LocalError, NoThread, SourceFailed, SourceUnreadable, SwarmcacheError
 from swarmcache.system.clock import now_s
 from swarmcache.system.files.disk_calls import SharedFile
@@ -81,7 +91,7 @@ class Offer:
 
 
 class WriteHandler:
-    """Handles ``WriteSlot``, ``SlotHeard`` and ``OfferReplica``."""
+    """Handles ``WriteSlot``, ``SlotHeard``, ``NoteResults`` and ``OfferReplica``."""
 
     def __init__(self, context: Context, transfers: FileTransfers) -> None:
         self._context = context
@@ -155,7 +165,13 @@ class WriteHandler:
         connection.on_closed[self] = on_closed
         self._submit(WriteWanted(number, file_server, connection.user.name, scan))
 
-    # --- replicas -------------------------------------------------------------------------------
+    # --- results --------------------------------------------------------------------------------
+
+    async def note_results(
+        self, connection: LocalConnection, request: NoteResults, _: list[int]
+    ) -> None:
+        note = self._cache.trees.note_results
+        await self._context.on_all_disks(note, connection.user, request.files)
 
     async def add_replica(
         self, connection: LocalConnection, request: OfferReplica, fds: list[int]
@@ -177,14 +193,14 @@ class WriteHandler:
             copy.release()
 
     def _examine(self, client: Credentials, file: SharedFile, copy: SharedFile) -> FileVersion:
-        return written_version(self._context.examiner, client, file.fd, copy.fd)
+        return _written_version(self._context.examiner, client, file.fd, copy.fd)
 
     async def _offer(self, offer: Offer) -> None:
         """Create the replica if the state machine agrees. Raises LocalError."""
         threads, cache = self._context.threads, self._cache
         version_id, uid = offer.version.version_id, offer.user.uid
         in_copy_thread = partial(threads.copy.run, uid, offer.size_class)
-        if await threads.examine.run(uid, None, cache.lookup, offer.version, offer.user):
+        if await threads.examine.run(uid, None, self._has_replica, offer):
             if await in_copy_thread(is_replica, cache, version_id, offer.digest):
                 return
             # The replica is of earlier content that has the same version id.
@@ -219,6 +235,12 @@ class WriteHandler:
         finally:
             self._context.pending.remove(number)
 
+    def _has_replica(self, offer: Offer) -> bool:
+        """Whether the version is cached already. If so, link it as a new one would be."""
+        if self._cache.trees.may_be_read(offer.user, offer.version.path):
+            return self._cache.renew(offer.version.version_id)
+        return self._cache.lookup(offer.version, offer.user) is not None
+
     async def _make(self, offer: Offer) -> None:
         """Create the replica, or abandon it if the user's file hangs, since others wait for it."""
         version, user = offer.version, offer.user
@@ -246,7 +268,7 @@ class WriteHandler:
             making.cancel()  # if it is still queued
 
 
-def written_version(
+def _written_version(
     examiner: SourceExaminer, client: Credentials, file_fd: int, copy_fd: int
 ) -> FileVersion:
     """The version of an offered file. Raises SourceUnreadable, SourceFailed."""

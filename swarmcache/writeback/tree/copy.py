@@ -13,7 +13,8 @@ from swarmcache.system.clock import now_s
 from swarmcache.writeback.deferred_signals import deferred_signals
 from swarmcache.writeback.logic.copy_passes import Fate, Passes
 from swarmcache.writeback.logic.late_entries import Change
-from swarmcache.writeback.replica import Written, in_batches, offer_published
+from swarmcache.writeback.replica import Written, offer_published
+from swarmcache.writeback.reports import report
 from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run
 from swarmcache.writeback.source_changes import change_of, outwait_pause, wait_for_writers
 from swarmcache.writeback.tree.changes import (
@@ -103,16 +104,16 @@ class TreeCopy:
 
         published = list(self._published.values())
         self._unregistered = deque(published)
+        report(run, self._published)
         yield from self._left_out()
         if self._staging.notes:
             yield CopyOutcome(ledger.pairs[0][0], ledger.destination, notes=self._staging.notes)
 
-        for batch in in_batches(published):
-            if run.register:
-                offer_published(run, batch)
-            for file in batch:
-                self._unregistered.popleft()
-                yield file.outcome
+        for file in published:
+            if file.is_to_be_cached:
+                offer_published(run, file)
+            self._unregistered.popleft()
+            yield file.outcome
 
     def _pass(self, tops: list[Entry]) -> Iterator[CopyOutcome]:
         """Copy and publish what has not arrived yet. Yields the failures."""
@@ -245,8 +246,10 @@ class TreeCopy:
     def _abandoned(self, reason: str) -> list[CopyOutcome]:
         """The remaining outcomes if the copy is stuck now. Called in the caller's thread."""
         if self._unregistered is not None:
-            why = reason if self._run.register else ""
-            return [replace(file.outcome, not_registered=why) for file in self._unregistered.copy()]
+            return [
+                replace(file.outcome, not_registered=reason if file.is_to_be_cached else "")
+                for file in self._unregistered.copy()
+            ]
         if self._publishing:
             reason += "; the complete copies may still replace the destination"
         outcomes = [

@@ -87,6 +87,7 @@ class _LastLook:
         file = leaf.written
         if file and stays_for_file(file.source_status, target, there):
             file.digest = None
+            file.is_new = file.is_to_be_cached = False
             file.outcome.notes = notes_on_skip(file.source_status, there)
             return True
         if file:

@@ -25,7 +25,7 @@ from swarmcache.engine.client import slot as write_slot
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.layout.user_tree import acl_for
-from swarmcache.engine.wire.local import Answer, End, OfferReplica, OfferReplicas, Slot, WriteSlot
+from swarmcache.engine.wire.local import Answer, End, NoteResults, OfferReplica, Slot, WriteSlot
 from swarmcache.errors import UsageError
 from swarmcache.system.clock import now_s
 from swarmcache.values.locations import COPY_PREFIX
@@ -113,7 +113,7 @@ def slot_after(event: threading.Event) -> Callable[[Asked], Iterator[Answer]]:
             yield Slot(None, "nfs")
             assert event.wait(PATIENCE_S)
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica | OfferReplicas):
+        elif isinstance(asked.request, OfferReplica | NoteResults):
             yield End()
 
     return answer
@@ -798,7 +798,7 @@ def test_a_slow_source_disk_causes_no_write_after_the_slot_expires(
             yield Slot(None, "nfs")
             assert granted.wait(PATIENCE_S)
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica | OfferReplicas):
+        elif isinstance(asked.request, OfferReplica | NoteResults):
             yield End()
 
     def answer_late(*arguments: Any) -> int:
@@ -830,7 +830,7 @@ def test_small_files_share_a_slot_and_a_large_one_releases_it(tmp_path: Path) ->
     def answer(asked: Asked) -> Iterator[Answer]:
         if isinstance(asked.request, WriteSlot):
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica | OfferReplicas):
+        elif isinstance(asked.request, OfferReplica | NoteResults):
             yield End()
 
     with ScriptedDaemon(tmp_path, answer) as daemon, BaseClient(bytes(daemon.path)) as client:

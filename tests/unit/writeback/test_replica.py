@@ -1,13 +1,76 @@
-"""Which published files are offered to the daemon."""
+"""Which published files are offered to the daemon, and how they are reported."""
 
 from types import SimpleNamespace
 
-from swarmcache.writeback.replica import _may_offer
+import pytest
+
+from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
+from swarmcache.engine.wire.local import LINE_MAX_BYTES, encode_request
+from swarmcache.errors import DaemonRefused
+from swarmcache.writeback import reports
+from swarmcache.writeback.replica import Written, needs_replica, offer
+from swarmcache.writeback.session import CopyOutcome
+
+SECOND_NS = 10**9
+NOW_NS = 1_700_000_000 * SECOND_NS
+LONG_AGO_NS = NOW_NS - 60 * SECOND_NS
+RUN = SimpleNamespace(fault="")
+
+
+def status(size_bytes=1, mtime_ns=LONG_AGO_NS, ctime_ns=NOW_NS):
+    return SimpleNamespace(st_size=size_bytes, st_mtime_ns=mtime_ns, st_ctime_ns=ctime_ns)
+
+
+def written(found=None, digest=b"digest", *, is_new=True):
+    found = found or status()
+    return Written(CopyOutcome(b"", b"", 1), b"", b"", found, found, digest, is_new=is_new)
+
+
+@pytest.mark.parametrize(
+    ("found", "begun_ns", "expected"),
+    [
+        (status(TINY_FILE_MAX_BYTES), NOW_NS, False),
+        (status(TINY_FILE_MAX_BYTES + 1), NOW_NS, True),
+        (status(TINY_FILE_MAX_BYTES + 1), None, True),
+        (status(ctime_ns=LONG_AGO_NS), NOW_NS, True),  # as on sshfs
+        (status(0, ctime_ns=LONG_AGO_NS), NOW_NS, False),
+        (status(ctime_ns=LONG_AGO_NS), None, False),  # an identical file that was written long ago
+        (status(1, NOW_NS, NOW_NS), NOW_NS + SECOND_NS, False),  # a fresh source, as on Lustre
+    ],
+)
+def test_a_result_is_cached_if_it_is_large_or_has_no_real_ctime(found, begun_ns, expected):
+    assert needs_replica(found, begun_ns) == expected
 
 
 def test_a_source_that_cannot_be_examined_again_is_only_not_cached():
-    outcome = SimpleNamespace(size_bytes=1, not_registered="")
-    file = SimpleNamespace(written=SimpleNamespace(outcome=outcome), source_fd=-1)
+    file = written()
 
-    assert not _may_offer(SimpleNamespace(fault=""), file)
-    assert outcome.not_registered.startswith("cannot examine the source again")
+    offer(RUN, file, -1, -1)
+
+    assert file.outcome.not_registered.startswith("cannot examine the source again")
+
+
+@pytest.mark.parametrize("path_bytes", [5, 4096])
+def test_all_but_skipped_files_are_reported_in_requests_that_fit(monkeypatch, path_bytes):
+    widest = status(1 << 62, -(1 << 63), -(1 << 63))
+    results = {b"/%0*d" % (path_bytes - 1, number): written(widest) for number in range(1000)}
+    requests = []
+    monkeypatch.setattr(reports, "send", lambda _, request: requests.append(request))
+
+    reports.report(RUN, results | {b"/skipped": written(digest=None)})
+
+    assert [file.path for request in requests for file in request.files] == list(results)
+    assert max(len(encode_request(request)) for request in requests) <= LINE_MAX_BYTES
+
+
+def test_a_refused_report_is_noted_for_the_files_that_were_written(monkeypatch):
+    def refuse(*_):
+        raise DaemonRefused("no space")
+
+    results = {b"/new": written(), b"/identical": written(is_new=False)}
+    monkeypatch.setattr(reports, "send", refuse)
+
+    reports.report(RUN, results)
+
+    notes = [file.outcome.notes for file in results.values()]
+    assert notes == [[f"{reports.NOT_REPORTED}: no space"], []]

@@ -13,7 +13,7 @@ from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.wire.local import Slot, WriteSlot
 from swarmcache.system.clock import now_s
-from swarmcache.writeback import copy, file, pipeline, replica
+from swarmcache.writeback import copy, file, pipeline
 from swarmcache.writeback import dirty_pages as writeback
 from swarmcache.writeback.copy import _GatheredProgress
 from swarmcache.writeback.session import CopyProgress, Run
@@ -72,9 +72,8 @@ def meeting(monkeypatch, owner, name):
 
 
 @pytest.mark.parametrize("form", ["list", "new directory", "existing directory"])
-def test_all_small_files_are_written_verified_and_offered_at_once(files, remote, monkeypatch, form):
-    offering = (replica.WaitingOffers, "add") if form == "list" else (replica, "_reopen")
-    steps = [(os, "pwrite"), (os, "posix_fadvise"), offering]
+def test_all_small_files_are_written_and_verified_at_once(files, remote, monkeypatch, form):
+    steps = [(os, "pwrite"), (os, "posix_fadvise")]
     calls = [meeting(monkeypatch, *step) for step in steps]
     sources = [files[0].parent] if form == "new directory" else files
 

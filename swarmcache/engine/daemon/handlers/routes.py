@@ -25,7 +25,6 @@ from swarmcache.tools.cache.admin_handler import AdminHandler
 from swarmcache.tools.cache.handler import CacheHandler
 from swarmcache.tools.prefetch.handler import PrefetchHandler
 from swarmcache.tools.status.handler import StatusHandler
-from swarmcache.writeback.daemon.replica_batch import ReplicaBatches
 from swarmcache.writeback.daemon.write import WriteHandler
 
 
@@ -52,7 +51,7 @@ def build_dispatcher(
     dispatcher.route(local.WriteSlot, write.request_slot)
     dispatcher.route(local.SlotHeard, write.acknowledge_slot)
     dispatcher.route_async(local.OfferReplica, write.add_replica)
-    dispatcher.route_async(local.OfferReplicas, ReplicaBatches(context, transfers).handle)
+    dispatcher.route_async(local.NoteResults, write.note_results)
     dispatcher.route_async(local.AboutCache, CacheHandler(context, transfers, maintenance).handle)
     dispatcher.route_async(local.AboutViews, partial(answer_view_request, context))
     dispatcher.route_async(local.ListViews, partial(list_views, context))

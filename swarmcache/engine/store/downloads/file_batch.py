@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 SLICE_FILES = 192
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
-LinkNew = Callable[[User, Sequence[FileVersion], bool], dict[bytes, LocalError]]  # of ``UserLinks``
+LinkNew = Callable[[User, Sequence[FileVersion]], dict[bytes, LocalError]]  # of ``UserLinks``
 
 
 class FileBatch:
@@ -88,12 +88,8 @@ class FileBatch:
             self._partials.return_to(earmark, self._reservation, version_id)
         self._partials.give_back(self._reservation)
 
-    def install(
-        self, files: Sequence[TinyFile], users: Sequence[User], *, is_current: bool = False
-    ) -> list[VersionId]:
+    def install(self, files: Sequence[TinyFile], users: Sequence[User]) -> list[VersionId]:
         """Store files, already verified against their digests, as replicas.
-
-        ``is_current``: the caller has just seen the sources; see ``user_links``.
 
         Ignores files that are not in ``versions``. Returns the version ids, even if a user's link
         failed; ``Cache.lookup`` for that user raises the reason. Raises NoSpace, LocalError; slices
@@ -102,12 +98,10 @@ class FileBatch:
         files = [file for file in files if file.version_id in self._wanted]
         for some in batches(files, SLICE_FILES):
             with self._partials.gate.visit():
-                self._install_some(some, users, is_current)
+                self._install_some(some, users)
         return [file.version_id for file in files]
 
-    def _install_some(
-        self, files: Sequence[TinyFile], users: Sequence[User], is_current: bool
-    ) -> None:
+    def _install_some(self, files: Sequence[TinyFile], users: Sequence[User]) -> None:
         """Stage, commit and link one slice of files; remove the staged files on failure."""
         with disk_errors("store small files"):
             try:
@@ -128,7 +122,7 @@ class FileBatch:
                         packed=packed,
                     ):
                         for user in users:
-                            self._link(files, user, is_current)
+                            self._link(files, user)
                         self._index.settle_all(list(map(self._restamped, replicas)))
             except BaseException:
                 self._partials.remove_written([file.version_id for file in files])
@@ -180,7 +174,7 @@ class FileBatch:
         stamp = self._objects.restamp(replica.version_id, replica.stamp, replica.path)
         return replica.version_id, stamp
 
-    def _link(self, files: Sequence[TinyFile], user: User, is_current: bool) -> None:
+    def _link(self, files: Sequence[TinyFile], user: User) -> None:
         versions = [self._wanted[file.version_id][0] for file in files]
-        for path, error in self._link_new(user, versions, is_current).items():
+        for path, error in self._link_new(user, versions).items():
             log.info("no link for uid %d to %s: %s", user.uid, os.fsdecode(path), error)

@@ -27,6 +27,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.database import Database
 from swarmcache.engine.store.index.outdated_marks import OutdatedMarks
 from swarmcache.engine.store.index.prefetch_marks import PrefetchMarks
+from swarmcache.engine.store.index.result_marks import ResultMarks
 from swarmcache.engine.store.index.rows import (
     USERS_MAX,
     ListedReplica,
@@ -96,6 +97,7 @@ class CacheIndex:
             self.complete = bool(self._rows("SELECT complete FROM total")[0][0])
             self.outdated = OutdatedMarks(database)
             self.prefetches = PrefetchMarks(database)
+            self.results = ResultMarks(database)
             stack.pop_all()
 
     def close(self) -> None:

@@ -124,6 +124,28 @@ CREATE TRIGGER IF NOT EXISTS prefetched_linked AFTER INSERT ON link BEGIN
 END;
 COMMIT;
 """
+
+# See ``result_marks.py``. They are added in the same way.
+_RESULT_TABLES = """
+BEGIN;
+CREATE TABLE IF NOT EXISTS written (
+    uid INTEGER NOT NULL,
+    directory BLOB NOT NULL,
+    written_s REAL NOT NULL,
+    PRIMARY KEY (uid, directory)
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS written_by_time ON written (uid, written_s);
+CREATE TABLE IF NOT EXISTS replacement (
+    uid INTEGER NOT NULL,
+    directory BLOB NOT NULL,
+    path BLOB NOT NULL,
+    size_bytes INTEGER NOT NULL,
+    mtime_ns INTEGER NOT NULL,
+    ctime_ns INTEGER NOT NULL,
+    PRIMARY KEY (uid, directory, path)
+) WITHOUT ROWID;
+COMMIT;
+"""
 _ADD_CHARGE = """
     INSERT OR IGNORE INTO charge SELECT NEW.name, last_used_s, version_id, stored_bytes
     FROM replica WHERE version_id = NEW.version_id;
@@ -217,6 +239,7 @@ def prepare(connection: sqlite3.Connection, path: str) -> bool:
         )
     with suppress(sqlite3.OperationalError):  # a daemon must start on a full disk, to make room
         connection.executescript(_PREFETCH_TABLE)
+        connection.executescript(_RESULT_TABLES)
     connection.rollback()  # of a script that has failed midway
     return not version
 

@@ -78,14 +78,9 @@ class UserLinks:
             return isinstance(error, FileNotFoundError)
         return False
 
-    def link_new(
-        self, user: User, versions: Sequence[FileVersion], is_current: bool
-    ) -> dict[bytes, LocalError]:
-        """Link new replicas, whose rows the caller settles, at free names. Returns the errors.
-
-        ``is_current``: a request has just seen their sources.
-        """
-        allowed = versions if is_current else self.fillable(user, versions)
+    def link_new(self, user: User, versions: Sequence[FileVersion]) -> dict[bytes, LocalError]:
+        """Link new replicas, whose rows the caller settles, at free names. Returns the errors."""
+        allowed = self.fillable(user, versions)
         objects = {version.path: object_name(version.version_id) for version in allowed}
         self._give_up_hidden(user, objects)
         return self._tree.link_all(user, objects, self._objects.fd)

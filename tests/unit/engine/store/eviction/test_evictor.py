@@ -539,22 +539,22 @@ def test_removing_a_copy_interrupts_its_scrub(three):
     assert cache.checks.verify(version_id, lambda _: cache.listing.remove(version_id)) is None
 
 
-def test_unrequested_files_together_leave_half_of_a_jobs_disk_free(root, monkeypatch):
-    versions = [numbered(number, 10)[0] for number in range(6)]
+def test_unrequested_files_leave_half_of_a_jobs_disk_free(root, monkeypatch):
+    fitting, too_large = numbered(0, 50)[0], numbered(1, 51)[0]
     with closing(open_cache(root)) as cache:
         monkeypatch.setattr(cache.account, "usage_max_bytes", lambda: 100)
         monkeypatch.setattr(cache.account, "room_bytes", lambda: 100)
         evictor = cache.evictor
-        evictor.admit_unrequested(*versions)  # a node's cache has no such limit
+        evictor.admit_unrequested(too_large)  # a node's cache has no such limit
         cache.store.hooks.job_start_s = time.time()
 
         with pytest.raises(NoSpace, match="left to the job"):
-            evictor.admit_unrequested(*versions)
-        evictor.admit_unrequested(*versions[:5])
+            evictor.admit_unrequested(too_large)
+        evictor.admit_unrequested(fitting)
 
-        assert set(cache.store.hooks.streamed) == {version.version_id for version in versions[:5]}
+        assert set(cache.store.hooks.streamed) == {fitting.version_id}
         cache.store.hooks.is_kept = True  # its own limits leave room to the job
-        evictor.admit_unrequested(*versions)
+        evictor.admit_unrequested(too_large)
 
 
 @pytest.mark.parametrize("absent_count", [1, 5000])
