@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
-from dataclasses import replace
 from functools import partial
+
+from msgspec.structs import replace
 
 from swarmcache.engine.client.bundles import NoBundle, read_if_bundle
 from swarmcache.engine.client.daemon_client import BaseClient

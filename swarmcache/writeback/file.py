@@ -23,7 +23,8 @@ import stat
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.chunks import TICK_NS_MAX, TIME_STEP_NS_MAX, FileVersion
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES

@@ -10,7 +10,8 @@ import os
 import stat
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.writeback.target import Place
 from swarmcache.writeback.temp_files import ENOTSUPP
@@ -122,8 +123,7 @@ def _for_any_group(former: os.stat_result) -> int:
     return of_all << 3 | of_all
 
 
-@dataclass(frozen=True, slots=True)
-class Acl:
+class Acl(Struct, frozen=True):
     """One that says more than the mode bits. POSIX and NFSv4 ACLs are extended attributes."""
 
     attribute: str

@@ -11,9 +11,9 @@ import socket
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 
 import msgspec
+from msgspec import Struct
 
 from swarmcache.engine.wire.deliveries import Call, Manner, Write
 from swarmcache.system.job_mounts import (
@@ -71,8 +71,7 @@ def released_for(
             connection.close()
 
 
-@dataclass(frozen=True)
-class Rules:
+class Rules(Struct, frozen=True):
     """What a tool's options say. ``backup_suffix``: a destination is first renamed with this."""
 
     manner: Manner

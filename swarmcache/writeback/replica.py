@@ -6,7 +6,8 @@ import os
 import stat
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import CLOCKS_APART_NS_MAX, time_step_ns
 from swarmcache.engine.client import cache_client
@@ -38,8 +39,7 @@ _COPY_CHANGED = "another process has changed the copy"
 _OWNER_RIGHTS = stat.S_IRUSR | stat.S_IWUSR
 
 
-@dataclass(slots=True, eq=False)
-class Written:
+class Written(Struct, eq=False):
     """A complete and closed copy, whose status was ``status``.
 
     ``path``: where it belongs. ``staged``: where it waits; empty if ``path`` was already identical.

@@ -8,8 +8,9 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
 from functools import cache
+
+from msgspec import Struct
 
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.local_socket import reason_of
@@ -23,8 +24,7 @@ from swarmcache.writeback.modes import Modes
 from swarmcache.writeback.temp_files import LIST, NewFiles
 
 
-@dataclass(slots=True)
-class CopyOutcome:
+class CopyOutcome(Struct):
     """The result for one source. The texts are for the user, and usually empty.
 
     ``error``: why it was not copied; ``destination`` is then unchanged. ``unsupervised``: why it
@@ -40,7 +40,7 @@ class CopyOutcome:
     error: str = ""
     unsupervised: str = ""
     not_registered: str = ""
-    notes: list[str] = field(default_factory=list)
+    notes: list[str] = []
     errno: int | None = None
 
     def note(self, note: str) -> None:
@@ -52,8 +52,7 @@ class CopyOutcome:
         self.errno = error.__cause__.errno if isinstance(error.__cause__, OSError) else None
 
 
-@dataclass(slots=True)
-class CopyProgress:
+class CopyProgress(Struct):
     """The progress of one file.
 
     ``index``: its position among the sources. ``waiting_for``: the file server whose slots are all

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import stat
 from contextlib import suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import TIME_STEP_NS_MAX, time_step_ns
 from swarmcache.engine.client.files.source import Source, link_target_of, real_path_of
@@ -42,8 +43,7 @@ def real_place(path: bytes, *, follow: bool) -> bytes:
     return os.path.join(real_path_of(directory or b"."), name)
 
 
-@dataclass(slots=True)
-class Predecessors:
+class Predecessors(Struct):
     """The files that were seen at a target. A node may have cached any of them.
 
     ``latest_ns``: their latest mtime. ``clash``: one had the copy's size and its mtime or a later

@@ -22,11 +22,11 @@ import threading
 import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from functools import cache, partial
 from itertools import islice
 
 from blake3 import blake3
+from msgspec import Struct
 
 from swarmcache.engine.client.names import nfs_options
 from swarmcache.system import open_files
@@ -53,8 +53,7 @@ _NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOSYS, errno.EOPNOTSUPP, ENOTSUPP)
 _MODE = 0o600
 
 
-@dataclass(frozen=True, slots=True)
-class LeftOver:
+class LeftOver(Struct, frozen=True):
     """A temporary file or staging directory that was removed."""
 
     name: str

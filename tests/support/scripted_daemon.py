@@ -28,6 +28,7 @@ from swarmcache.engine.wire.local import (
     Get,
     GetTree,
     LookUp,
+    NoteResults,
     Original,
     Release,
     decode_hello,
@@ -146,6 +147,10 @@ class ScriptedDaemon:
         if decode_hello(line).protocol == LOCAL_PROTOCOL:
             return True
         request = decode_request(line)
+        if isinstance(request, NoteResults):
+            with suppress(OSError):  # the client has disconnected
+                connection.sendall(encode_answer(End()))
+            return True
         if isinstance(request, CheckMounts | Detach):
             return True
         if isinstance(request, Get | LookUp):

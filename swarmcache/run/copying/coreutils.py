@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.engine.wire.deliveries import Manner
 from swarmcache.run.copying.arguments import Arguments, BadArguments, Syntax, parse

@@ -23,9 +23,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
+
+from msgspec import Struct
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.daemon.context import Context
@@ -75,8 +76,7 @@ EXAMINING = Slot(None, "")  # the keepalive until the directory's file server is
 Result = TypeVar("Result")
 
 
-@dataclass(slots=True)
-class Offer:
+class Offer(Struct):
     """A file that a client has written, and a local copy of it whose BLAKE3 is ``digest``."""
 
     user: User

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from enum import Enum, auto
+
+from msgspec import Struct
 
 _NUMBER = rb"[-_=]?(\d+)(?![\dd])"  # "Step2D" has a dimension, and no number of a step
 _ONE_CHECKPOINT = re.compile(rb"(?:checkpoint|ckpt|step|epoch|iter)" + _NUMBER, re.IGNORECASE)
@@ -35,14 +36,13 @@ class Meaning(Enum):
     ONE_CHECKPOINT = auto()  # and it must arrive whole
 
 
-@dataclass(slots=True)
-class Contents:
+class Contents(Struct):
     """A summary of the names below a directory, at any depth.
 
     ``numbers``: for each name of a single checkpoint, its steps or epochs.
     """
 
-    numbers: set[frozenset[int]] = field(default_factory=set)
+    numbers: set[frozenset[int]] = set()
     has_unnumbered_checkpoints: bool = False
     has_checkpoint_data: bool = False
 

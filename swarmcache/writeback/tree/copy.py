@@ -6,7 +6,8 @@ import os
 from collections import deque
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.engine.client.threads import check_cancelled
 from swarmcache.system.clock import now_s

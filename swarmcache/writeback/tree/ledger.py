@@ -10,7 +10,8 @@ import math
 import os
 import stat
 from collections.abc import Set
-from dataclasses import dataclass, field
+
+from msgspec import Struct
 
 from swarmcache.writeback.logic.late_entries import File, is_awaited, is_within
 from swarmcache.writeback.replica import Written
@@ -22,8 +23,7 @@ GROWING = "it is still being written, and is not a log"
 _RANKS = {stat.S_IFDIR: 0, stat.S_IFREG: 1, stat.S_IFLNK: 2}
 
 
-@dataclass(slots=True, eq=False)
-class Unit:
+class Unit(Struct, eq=False):
     """What one rename publishes: a new directory, or a file or link in an existing one.
 
     ``staged``: empty if nothing is to be renamed. ``lacks``: a source in it that failed.
@@ -35,7 +35,7 @@ class Unit:
     status: os.stat_result
     path: bytes = b""  # ``target`` after a link that the user named
     staged: bytes = b""
-    files: list[Written] = field(default_factory=list)
+    files: list[Written] = []
     lacks: bytes = b""
     newest_ns: int = 0
     is_named: bool = False  # by the user
@@ -51,8 +51,7 @@ class Unit:
         return publication_key(self.status, self.newest_ns)
 
 
-@dataclass(slots=True)
-class Directory:
+class Directory(Struct):
     """A directory of the destination, at ``path`` for now. ``unit``: the new one that holds it.
 
     ``closed``: the owner's permissions that the source lacks, which are removed after the copy.
@@ -67,8 +66,7 @@ class Directory:
     entry: Entry
 
 
-@dataclass(slots=True)
-class Leaf:
+class Leaf(Struct):
     """A file or link of the destination. In a new directory, it is at ``path`` for now."""
 
     source: bytes

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import islice
+
+from msgspec import Struct, field
 
 from swarmcache.engine.client.threads import check_cancelled, side_by_side
 from swarmcache.writeback.logic.checkpoint_names import Contents
@@ -22,11 +23,10 @@ from swarmcache.writeback.updates import is_up_to_date, status_of
 Statuses = dict[bytes, os.stat_result]
 
 
-@dataclass(slots=True)
-class SettledFiles:
+class SettledFiles(Struct):
     """Those of one directory: their statuses by name, and what the names say about checkpoints."""
 
-    statuses: Statuses = field(default_factory=dict)
+    statuses: Statuses = {}
     contents: Contents = field(default_factory=Contents)
 
 

@@ -25,7 +25,7 @@ from swarmcache.engine.client import slot as write_slot
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.layout.user_tree import acl_for
-from swarmcache.engine.wire.local import Answer, End, NoteResults, OfferReplica, Slot, WriteSlot
+from swarmcache.engine.wire.local import Answer, End, OfferReplica, Slot, WriteSlot
 from swarmcache.errors import UsageError
 from swarmcache.system.clock import now_s
 from swarmcache.values.locations import COPY_PREFIX
@@ -43,6 +43,7 @@ from tests.support.scripted_daemon import Asked, ScriptedDaemon
 pytestmark = pytest.mark.slow
 
 MIB = 1024 * 1024
+CACHED_BYTES = TINY_FILE_MAX_BYTES + 1  # the smallest result that is cached
 MTIME_NS = 1_600_000_000_123_456_789
 
 
@@ -113,7 +114,7 @@ def slot_after(event: threading.Event) -> Callable[[Asked], Iterator[Answer]]:
             yield Slot(None, "nfs")
             assert event.wait(PATIENCE_S)
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica | NoteResults):
+        elif isinstance(asked.request, OfferReplica):
             yield End()
 
     return answer
@@ -506,7 +507,7 @@ def test_a_full_file_server_leaves_the_destination_as_it_was(
 
 @pytest.mark.smoke
 def test_without_a_daemon_the_file_is_copied_with_a_warning(tmp_path: Path) -> None:
-    source, target = make(tmp_path / "source"), tmp_path / "target"
+    source, target = make(tmp_path / "source", CACHED_BYTES), tmp_path / "target"
 
     outcome = copied(source, to=target)
 
@@ -528,7 +529,7 @@ def test_without_a_daemon_errors_stand_out_from_warnings(tmp_path: Path) -> None
 
     said = done.stderr.splitlines()
     assert done.returncode == 4
-    assert len(said) == 5
+    assert len(said) == 3
     assert [b"/none'" in line for line in said].count(True) == 1
 
 
@@ -536,7 +537,7 @@ def test_a_daemon_that_hangs_is_waited_for_once_and_not_for_each_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarmcache.engine.client.slot.SILENCE_MAX_S", 0.05)
-    sources = [make(tmp_path / name) for name in "abc"]
+    sources = [make(tmp_path / name, CACHED_BYTES) for name in "abc"]
     (tmp_path / "server").mkdir()
     tmp_path.chmod(0o700)
 
@@ -633,7 +634,7 @@ def test_copy_works_at_the_thread_limit(
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
     refuse_call_threads(monkeypatch)
-    source, target = make(tmp_path / "source"), server / "target"
+    source, target = make(tmp_path / "source", CACHED_BYTES), server / "target"
 
     outcome = copied(source, to=target, client=client)
 
@@ -693,7 +694,8 @@ def test_a_write_in_the_same_second_is_not_mistaken_for_the_copy(
 ) -> None:
     """With whole-second timestamps, the copy appears only after that second has passed."""
     time_ns = time.time_ns() // 10**9 * 10**9
-    outcome = copied(make(tmp_path / "source", mtime_ns=time_ns), to=server / "file", client=client)
+    source = make(tmp_path / "source", CACHED_BYTES, time_ns)
+    outcome = copied(source, to=server / "file", client=client)
 
     assert time.time_ns() >= time_ns + 10**9
     assert not outcome.error and not outcome.not_registered
@@ -726,8 +728,8 @@ def test_of_two_copies_of_the_same_second_the_later_one_gets_another_time(
 ) -> None:
     """With whole-second timestamps, both wait until that second has passed."""
     time_ns = time.time_ns() // 10**9 * 10**9
-    source, target = make(tmp_path / "source", mtime_ns=time_ns), server / "target"
-    other = make(server / "other", mtime_ns=time_ns)
+    source, target = make(tmp_path / "source", CACHED_BYTES, time_ns), server / "target"
+    other = make(server / "other", CACHED_BYTES, time_ns)
 
     with ThreadPoolExecutor() as pool:
         copying = pool.submit(copied, source, to=target, client=client)
@@ -798,7 +800,7 @@ def test_a_slow_source_disk_causes_no_write_after_the_slot_expires(
             yield Slot(None, "nfs")
             assert granted.wait(PATIENCE_S)
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica | NoteResults):
+        elif isinstance(asked.request, OfferReplica):
             yield End()
 
     def answer_late(*arguments: Any) -> int:
@@ -830,7 +832,7 @@ def test_small_files_share_a_slot_and_a_large_one_releases_it(tmp_path: Path) ->
     def answer(asked: Asked) -> Iterator[Answer]:
         if isinstance(asked.request, WriteSlot):
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica | NoteResults):
+        elif isinstance(asked.request, OfferReplica):
             yield End()
 
     with ScriptedDaemon(tmp_path, answer) as daemon, BaseClient(bytes(daemon.path)) as client:
@@ -839,7 +841,7 @@ def test_small_files_share_a_slot_and_a_large_one_releases_it(tmp_path: Path) ->
 
     assert [outcome.error for outcome in outcomes] == [""] * 4
     kinds = [type(each) for each in requests if isinstance(each, WriteSlot | OfferReplica)]
-    assert kinds == [WriteSlot, *3 * [OfferReplica], WriteSlot, OfferReplica]
+    assert kinds == [WriteSlot, OfferReplica, WriteSlot]
 
 
 def test_a_copy_times_out_while_waiting_for_a_slot(tmp_path: Path) -> None:
@@ -1044,7 +1046,7 @@ def test_a_directory_is_copied_with_all_below_it(
     (results / "runs" / "empty").mkdir(parents=True)
     (results / "closed").mkdir()
     for name in ("log", "runs/1", "closed/2"):
-        make(results / name)
+        make(results / name, CACHED_BYTES)
     (results / "latest").symlink_to("runs/1")
     (results / "nowhere").symlink_to("/nothing")
     (results / "closed").chmod(0o550)

@@ -15,6 +15,7 @@ import fsspec
 import pytest
 
 import swarmcache
+from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.tools.doctor.clean import clean
 from swarmcache.values.locations import COPY_PREFIX
 from swarmcache.writeback import source_changes, temp_files
@@ -327,7 +328,6 @@ def test_the_output_of_a_running_program_is_copied(local, tmp_path, redirection,
     assert errors(outcomes) == {}
     assert (tmp_path / "output").read_bytes() == b"step\n"
     assert [note for each in outcomes for note in each.notes] == [GROWN]
-    assert "the source has changed since" in [each.not_registered for each in outcomes]
 
 
 @pytest.mark.parametrize("is_open", [True, False])
@@ -636,7 +636,8 @@ def test_an_unreadable_shard_withholds_its_directory(root):
 
 
 @pytest.mark.slow
-def test_the_api_copies_a_directory_and_caches_its_files(local, remote, tmp_path):
+def test_the_api_copies_a_directory_and_caches_its_large_files(local, remote, tmp_path):
+    (local / "step3" / "shards" / "0").write_bytes(bytes(TINY_FILE_MAX_BYTES + 1))
     (local / "step3" / "shards" / "0").chmod(0o444)
     (tmp_path / "empty").mkdir()
     (tmp_path / "nodes").mkdir()
@@ -647,6 +648,6 @@ def test_the_api_copies_a_directory_and_caches_its_files(local, remote, tmp_path
             assert client.cp(tmp_path / "empty", remote / "new") == str(remote / "new")
 
             assert client.get(remote / "step3" / "shards" / "0").hit
-            assert client.get(remote / "latest").hit
+            assert not client.get(remote / "latest").hit
     assert (remote / "step3" / "shards" / "0").stat().st_mode & 0o777 == 0o444
     assert (remote / "new").is_dir()

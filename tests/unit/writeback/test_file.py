@@ -180,9 +180,9 @@ def test_a_copy_that_hangs_says_what_becomes_of_the_destination(
 ):
     copy, outcomes = file.FileCopy.copy, []
 
-    def copy_with_timeout(self, offers):
+    def copy_with_timeout(self):
         monkeypatch.setattr(module, call, lambda *_, **__: outcomes.append(self.abandoned("late")))
-        copy(self, offers)
+        copy(self)
 
     monkeypatch.setattr(file.FileCopy, "copy", copy_with_timeout)
     cp(source, target)

@@ -50,6 +50,16 @@ def test_a_source_that_cannot_be_examined_again_is_only_not_cached():
     assert file.outcome.not_registered.startswith("cannot examine the source again")
 
 
+def test_a_source_that_has_grown_is_not_offered(tmp_path):
+    (tmp_path / "log").write_text("longer")
+    file = written()
+
+    with (tmp_path / "log").open() as source:
+        offer(RUN, file, -1, source.fileno())
+
+    assert file.outcome.not_registered == "the source has changed since"
+
+
 @pytest.mark.parametrize("path_bytes", [5, 4096])
 def test_all_but_skipped_files_are_reported_in_requests_that_fit(monkeypatch, path_bytes):
     widest = status(1 << 62, -(1 << 63), -(1 << 63))
