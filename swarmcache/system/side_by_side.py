@@ -47,6 +47,7 @@ _shortage_ends_s = 0.0
 _known_thread_bytes: int | None = None
 _helpers: set[_thread.LockType] = set()  # a lock for each, which it holds until it ends
 os.register_at_fork(after_in_child=_helpers.clear)
+_disregarded_s: dict[int, float] = {}  # by the id of a thread that works alone on a loop
 
 
 def parallel_map(
@@ -71,6 +72,16 @@ def parallel_map(
     finally:
         loop.stop()
     return loop.results()
+
+
+def disregard_wait(wait_s: float) -> None:
+    """Let this thread's loop start no helpers for a wait that they could not share.
+
+    An example is the wait for a slot. On a quick file system, the helpers would then contend for
+    the GIL until the loop ends.
+    """
+    if _thread.get_ident() in _disregarded_s:
+        _disregarded_s[_thread.get_ident()] += wait_s
 
 
 def set_thread_size(size_bytes: int) -> None:
@@ -150,24 +161,34 @@ class _Loop:
 
     def work_until_slow(self) -> None:
         """Make calls until this thread has spent most of its time waiting."""
-        began_s, began_cpu_s = time.perf_counter(), time.thread_time()
+        thread_id = _thread.get_ident()
+        is_outermost = thread_id not in _disregarded_s
+        _disregarded_s.setdefault(thread_id, 0.0)
+        try:
+            self._work_until_slow(lambda: time.perf_counter() - _disregarded_s[thread_id])
+        finally:
+            if is_outermost:
+                del _disregarded_s[thread_id]
+
+    def _work_until_slow(self, clock: Callable[[], float]) -> None:
+        began_s, began_cpu_s = clock(), time.thread_time()
         began_waits, began_preemptions = _switches()
         slow_at_s = began_s + WAIT_MIN_S
         while self._waiting:
             self._call_next()
-            if time.perf_counter() < slow_at_s:  # saves the system call for the CPU time
+            if clock() < slow_at_s:  # saves the system call for the CPU time
                 continue
 
             computed_s = time.thread_time() - began_cpu_s
             slow_at_s = began_s + computed_s + max(WAIT_RATIO * computed_s, WAIT_MIN_S)
-            if time.perf_counter() < slow_at_s:
+            if clock() < slow_at_s:
                 continue
 
             waits, preemptions = _switches()
             if waits - began_waits >= preemptions - began_preemptions:
                 return
             # It has waited for a core, as beside a busy job, which more threads would make worse.
-            began_s, began_cpu_s = time.perf_counter(), time.thread_time()
+            began_s, began_cpu_s = clock(), time.thread_time()
             began_waits, began_preemptions = waits, preemptions
             slow_at_s = began_s + WAIT_MIN_S
 

@@ -6,6 +6,7 @@ import itertools
 import math
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -19,6 +20,7 @@ from swarmcache.engine.client.threads import POLL_S, check_cancelled
 from swarmcache.errors import CopyFailed
 from swarmcache.system.clock import now_s
 from swarmcache.system.linux import O_PATH
+from swarmcache.system.side_by_side import disregard_wait
 from swarmcache.writeback.dirty_pages import SharedWindow, Writeback, writeback_for
 from swarmcache.writeback.modes import Modes
 from swarmcache.writeback.temp_files import LIST, NewFiles
@@ -146,7 +148,8 @@ class Run:
 
             slot = self._slot
             if slot is None or slot.reason or self._device != device:
-                slot = self._ask_for_slot(directory)
+                with _waiting_for_daemon():
+                    slot = self._ask_for_slot(directory)
                 self._device = device
             self._slot_users += 1
 
@@ -162,7 +165,7 @@ class Run:
         """Block until the slot allows the next operation. Raises CopyFailed at the deadline."""
         check_cancelled()
         if now_s() >= self.end_s or not slot.is_valid():
-            with self.queueing:
+            with _waiting_for_daemon(), self.queueing:
                 self._queue_for(slot, progress)
         if slot.silent:
             self.fault = slot.reason
@@ -210,6 +213,14 @@ class Run:
         """Release the slot and all else that the run has open. No copy may be running."""
         self._close_slot()
         self.modes.close()
+
+
+@contextmanager
+def _waiting_for_daemon() -> Iterator[None]:
+    """Wrap a wait that says nothing about the speed of the file server."""
+    began_s = time.perf_counter()
+    yield
+    disregard_wait(time.perf_counter() - began_s)
 
 
 @contextmanager

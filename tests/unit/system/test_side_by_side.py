@@ -48,6 +48,24 @@ def test_calls_that_wait_only_for_a_core_start_no_thread(monkeypatch):
     assert parallel_map(abs, range(100)) == list(range(100))
 
 
+@pytest.mark.parametrize(("disregarded_s", "expected"), [(1.0, []), (0.5, [1])])
+def test_only_the_rest_of_a_disregarded_wait_starts_helpers(monkeypatch, disregarded_s, expected):
+    results, started = [], []
+    monkeypatch.setattr(time, "perf_counter", lambda: min(len(results), 1))
+    monkeypatch.setattr(time, "thread_time", lambda: 0.0)
+    monkeypatch.setattr(loops, "_switches", lambda: (0, 0))
+    monkeypatch.setattr(loops._Loop, "start_helpers", lambda *_: started.append(len(results)))
+
+    def wait_at_first(number):
+        results.append(number)
+        loops.disregard_wait(0.0 if number else disregarded_s)
+
+    parallel_map(wait_at_first, range(3))
+
+    assert [count for count in started if count < 3] == expected
+    assert threading.get_ident() not in loops._disregarded_s
+
+
 def test_the_earliest_error_is_raised_when_no_call_is_running():
     begun, ended, later_failed = [], [], threading.Event()
 
