@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from blake3 import blake3
 
+from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.values.locations import COPY_PREFIX
 from testbed.box import REPOSITORY, Box, Cluster, Host, Process
 from tests.support.copy_clients import IN_MIDDLE, IN_QUEUE, Ended, Plan
@@ -119,7 +120,7 @@ def test_a_storm_of_copies_and_gets_keeps_the_slot_limit_and_loses_nothing(
                 cleanup = swarm.cluster.command(node, "cp", node.disk / "last", target)
             assert cleanup.wait(60) == 0
         assert storm.left_over() == []
-        cached = next(each for each in ended if _is_silent_copy(each))
+        cached = next(each for each in ended if _is_cached_copy(each))
         written = storm.written / os.path.basename(cached.command[1])
         other = next(node for node in box.nodes if not written.name.startswith(node.name))
         (copy,) = swarm.cluster.paths(swarm.cluster.get(other, written), 60)
@@ -149,8 +150,9 @@ def test_doctor_cleans_a_directory_that_one_descriptor_lists_only_once(tmp_path:
         assert (clean.wait(60), left.exists()) == (0, False)
 
 
-def _is_silent_copy(ended: Ended) -> bool:
-    return (ended.command[0], ended.code, ended.output) == ("cp", 0, "")
+def _is_cached_copy(ended: Ended) -> bool:
+    is_silent_copy = (ended.command[0], ended.code, ended.output) == ("cp", 0, "")
+    return is_silent_copy and os.path.getsize(ended.command[1]) > TINY_FILE_MAX_BYTES
 
 
 def _ended(run: Process) -> list[Ended]:

@@ -209,6 +209,11 @@ FEATURES = {
         _warm(_write(_CP_R, Way("rsync -ac", "rsync -ac $D/ $COPY"), _RESULTS, _SAME_RESULTS)),
         {CPU: 20},
     ),
+    "cp_tree_rewritten": replace(
+        _warm(_write(_CP_R, _CP_R_BY_HAND, _RESULTS, _SAME_RESULTS)),
+        reset="swarmcache get $OUT/*/*",
+        rewrites_every=1,
+    ),
     "cp_tree_update": _aim(_SYNC, {CPU: 6, TIME: 0.5}),
     "cp_tree_update_folders": replace(_SYNC, small=Input(40, 5000, 4), large=Input(8000, 5000, 4)),
     "cp_tree_update_all": replace(_SYNC, large=_RESULTS[1], adds_files=0, rewrites_every=1),

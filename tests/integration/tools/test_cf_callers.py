@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.tools.cf.install import install
 from tests.support.local_daemons import LocalDaemons
 
@@ -179,6 +180,7 @@ def test_a_failed_copy_is_reported_although_sigchld_is_ignored(caller: Caller) -
 def test_a_python_program_copies_finds_and_caches(caller: Caller) -> None:
     """Runs in a Python without packages, as a RETURNN configuration may."""
     local, target = caller.file("local"), caller.directory / "nfs/target"
+    local.write_bytes(bytes(TINY_FILE_MAX_BYTES + 1))  # a smaller result is not cached
     names = [local, target, caller.directory / "nfs/other", caller.directory / "missing"]
 
     done = subprocess.run(
