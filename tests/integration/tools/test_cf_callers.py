@@ -193,7 +193,7 @@ def test_a_python_program_copies_finds_and_caches(caller: Caller) -> None:
     *results, copy = json.loads(done.stdout)
     assert copy != str(target)
     assert Path(copy).read_bytes() == target.read_bytes() == local.read_bytes()
-    assert results == [True, True, False, True, [[copy, 1]], False]
+    assert results == [True, True, False, True, [[copy, local.stat().st_size]], False]
 
 
 def test_a_python_program_can_locate_files_with_odd_names(caller: Caller) -> None:
