@@ -1,5 +1,5 @@
 """The commands that inspect, administer and try out a cache, and adapters for other programs.
 
 Each tool has a folder or a file of its name, except that ``cache/`` has ``ls``, ``rm``, ``pin`` and
-the like, and ``servers.py`` has ``daemon`` and ``tracker``.
+the like, and ``servers/`` has ``daemon`` and ``tracker``.
 """

@@ -29,7 +29,7 @@ COMMANDS = {
     "tools.config": ("config",),
     "tools.submit.command": ("submit",),
     "tools.cf.command": ("cf", "install-cf"),
-    "tools.servers": ("daemon", "tracker"),
+    "tools.servers.command": ("daemon", "tracker"),
     "tools.demo.command": ("demo",),
 }
 # The sections of ``--help``.

@@ -1,4 +1,4 @@
-"""Parses the usual command lines of the commands that jobs wait for, without typer.
+"""Parses the usual command lines of servers, and of commands that jobs wait for, without typer.
 
 Importing typer takes ten times as long as a cache hit. The typer modules declare the same options.
 They get every command line that this parser declines, and so produce all help texts and usage
@@ -41,10 +41,23 @@ def _path(text: str) -> str:
     return path
 
 
+def _unexamined_path(text: str) -> os.PathLike[str]:
+    """A path whose disk may hang."""
+    from pathlib import Path
+
+    return Path(text)
+
+
 def _start_timeout(text: str) -> float:
     if (timeout_s := parse_timeout(text)) < 1:
         raise ValueError(text)
     return timeout_s
+
+
+def _log_level(text: str) -> str:
+    if text not in ("debug", "info", "warning", "error"):
+        raise ValueError(text)
+    return text
 
 
 _CLIENT: Options = {
@@ -98,6 +111,20 @@ RUN: Options = {
     "--extract": ("extract", str),
     **{option: GET[option] for option in ("--max-stale", "--writable", "--extract-limit")},
 }
+_SERVER: Options = {
+    "--listen": ("listen", str),
+    "--secret-file": ("secret_file", _path),
+    "--config": ("config_file", _path),
+    "--log-level": ("log_level", _log_level),
+}
+DAEMON: Options = {
+    **_SERVER,
+    "--advertise": ("advertise", str),
+    "--tracker": ("tracker", str),
+    "--cache-dir": ("cache_dir", _unexamined_path),
+    "--socket": ("socket", _path),
+}
+TRACKER: Options = {**_SERVER, "--state-dir": ("state_dir", _path)}
 # The arguments of these parameters are collected. Of any other, the last one counts.
 _REPEATABLE = ("writable", "prefetch", "mount", "exclude", "env", "data", "extract", "cache_dir")
 # For each command: its module, which has ``prepare_COMMAND``; its options; the parameter of its
@@ -110,6 +137,8 @@ COMMANDS: dict[str, tuple[str, Options, str, bool]] = {
     "exec": ("run.task.enter", {}, "command", True),
     "start": ("run.commands.main", START, "", False),
     "stop": ("run.commands.main", {}, "", False),
+    "daemon": ("tools.servers.main", DAEMON, "", False),
+    "tracker": ("tools.servers.main", TRACKER, "", False),
 }
 
 

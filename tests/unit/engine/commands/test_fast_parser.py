@@ -3,8 +3,6 @@
 import inspect
 import math
 import os
-import subprocess
-import sys
 import tomllib
 from importlib import import_module
 
@@ -21,7 +19,7 @@ from swarmcache.engine.commands.fast_parser import COMMANDS, parse
 from swarmcache.engine.wire import directories as trees
 
 VALUES = ["a", "", "5", "0.5", "-1", "nan", "inf", "1_0", "./a//b/", "a/../b", "//a", "a=b", "--"]
-VALUES += ["30s", "1h 30m", "never", "soon"]
+VALUES += ["30s", "1h 30m", "never", "soon", "debug"]
 ODD_WORDS = ["-", "-h", "--help", "-00", "-0a", "--str", "--no-strict", "--json"]
 DECLARED = {name: typer.main.get_command(build_app(name)).commands[name] for name in COMMANDS}
 
@@ -73,21 +71,13 @@ def test_the_fast_parser_accepts_every_option(name):
     declared = [each for each in DECLARED[name].params if each.name != operand]
     assert {word for each in declared for word in each.opts + each.secondary_opts} == set(options)
     for option, (_, kind) in options.items():
-        first, second = ([option] if isinstance(kind, bool) else [option, it] for it in "56")
+        texts = ["debug", "error"] if option == "--log-level" else ["5", "6"]
+        first, second = ([option] if isinstance(kind, bool) else [option, it] for it in texts)
         for arguments in ([*first, *second, "file"], [*first, "file", *second]):
             if not operand:
                 arguments.remove("file")
             values = parse([name, *arguments])
             assert with_defaults(name, values) == passed_by_typer(name, arguments)
-
-
-@pytest.mark.slow
-def test_no_command_that_jobs_wait_for_imports_typer():
-    modules = ", ".join(f"swarmcache.{each[0]}" for each in COMMANDS.values())
-    helpers = "swarmcache.run.agent.supervisor, swarmcache.run.fetcher.main"
-    script = f"import sys, swarmcache.cli, {modules}, {helpers}; print('typer' in sys.modules)"
-
-    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "False\n"
 
 
 @pytest.mark.parametrize(

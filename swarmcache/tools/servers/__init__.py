@@ -1,0 +1,1 @@
+"""``swarmcache daemon`` and ``swarmcache tracker``."""
