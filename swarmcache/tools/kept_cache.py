@@ -11,6 +11,7 @@ from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.local_socket import standing_sockets
 from swarmcache.errors import ConfigError, DaemonUnavailable, ReasonCode
 from swarmcache.system.console import report
+from swarmcache.system.service.start_up import without_certificates
 
 
 def kept_cache_instead(
@@ -55,7 +56,8 @@ def client_of_cache(socket: Path | None, config_file: Path | None) -> Iterator[B
 @contextmanager
 def client_of_kept_cache(cache: Path) -> Iterator[BaseClient]:
     """A client of a daemon that serves a kept cache during the block. Raises SwarmcacheError."""
-    from swarmcache.run.server.inspection import serving_kept_cache
+    with without_certificates():
+        from swarmcache.run.server.inspection import serving_kept_cache
 
     with serving_kept_cache(cache) as socket, BaseClient(socket) as client:
         yield client

@@ -81,6 +81,18 @@ def violations(module, source):
     return found
 
 
+def needless_dataclasses(source):
+    """The dataclasses that a Struct can replace. One with a base class may inherit its reason."""
+    return [
+        node.name
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.ClassDef)
+        and any("dataclass" in ast.unparse(each) for each in node.decorator_list)
+        and not node.bases
+        and not re.search(r"field\(.*\b(compare|repr|init)=False", ast.unparse(node))
+    ]
+
+
 def forbidden_test_imports(module, source):
     """What a module of the tests imports from tests, or from helpers outside ``tests/support/``."""
     helpers = ["tests.support", *(kit for kit, users in KITS.items() if is_within(module, users))]
@@ -111,7 +123,8 @@ def test_no_module_uses_a_forbidden_name():
     found = {}
     for file in package.glob("**/*.py"):
         module = ".".join(file.relative_to(package).with_suffix("").parts).removesuffix(".__init__")
-        found[module] = violations(module, file.read_text())
+        source = file.read_text()
+        found[module] = violations(module, source) | set(needless_dataclasses(source))
 
     assert found.keys() >= {*HIT_MODULES, *STATE_MACHINES}
     assert {module: names for module, names in found.items() if names} == {}
@@ -180,6 +193,13 @@ def test_a_forbidden_name_is_found(module, source, names):
 )
 def test_an_import_from_another_test_is_found(module, source, is_forbidden):
     assert bool(forbidden_test_imports(module, source)) == is_forbidden
+
+
+def test_a_dataclass_needs_a_field_that_a_struct_cannot_have():
+    record = "@dataclass(frozen=True)\nclass Keys:\n    secret: str"
+
+    assert needless_dataclasses(record) == ["Keys"]
+    assert needless_dataclasses(record + " = field(repr=False)") == []
 
 
 def test_a_long_function_and_a_long_line_are_found():

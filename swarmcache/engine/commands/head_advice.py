@@ -26,7 +26,7 @@ def referring_to_nodes(config_file: Path | None) -> Iterator[None]:
 
 def _is_head_only(config_file: Path | None) -> bool:
     from swarmcache.engine.config.loading import load_for_client
-    from swarmcache.engine.net.direct import daemon_traces, is_head
+    from swarmcache.engine.net.this_host import daemon_traces, is_head
 
     try:
         config = load_for_client(os.environ, config_file)

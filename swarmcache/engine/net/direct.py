@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -21,23 +20,9 @@ from swarmcache.engine.net.rpc import NodeReply, Rpc, ask_each, remote_pages
 from swarmcache.engine.wire.control import AdminQuery, Status, StatusRequest, decode_from_tracker
 from swarmcache.engine.wire.status import Cluster
 from swarmcache.errors import BadMessage, PeerHangs
-from swarmcache.values.units import HostPort
 
 REPLY_MAX_S = 10.0  # the status of 10,000 nodes has a few megabytes
 CLOSE_MAX_S = 1.0  # an orderly close only spares the other side a warning in its log
-
-
-def is_this_host(address: HostPort) -> bool:
-    """Whether a name resolves to an address of this host. Sends nothing to that address."""
-    try:
-        found = socket.getaddrinfo(address.host, 0, type=socket.SOCK_DGRAM)
-    except (OSError, UnicodeError):
-        return False
-    for family, kind, _, _, where in found:
-        with suppress(OSError), socket.socket(family, kind) as probe:
-            probe.bind(where)
-            return True
-    return False
 
 
 def tracker_status(config: Config) -> Cluster:
@@ -109,15 +94,3 @@ def _secret_owner(config: Config) -> int | None:
         if config.cluster.secret_file is not None:
             return os.stat(config.cluster.secret_file).st_uid
     return None
-
-
-def is_head(config: Config) -> bool:
-    """Whether this machine is to run a tracker that serves other machines."""
-    tracker = config.cluster.tracker
-    return not (tracker.is_loopback and config.tracker.listen.is_loopback) and is_this_host(tracker)
-
-
-def daemon_traces(config: Config) -> list[str]:
-    """The files that show that a daemon has run on this machine."""
-    used = [each for each in config.cache.dirs if os.path.lexists(each / ".swarmcache")]
-    return [str(path) for path in (config.daemon.socket, *used) if os.path.lexists(path)]

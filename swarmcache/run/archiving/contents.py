@@ -44,6 +44,7 @@ _PARTS = {
         "swarmcache.run.copying.*",
         "swarmcache.run.fetcher.*",
         "swarmcache.run.mounts.*",
+        "swarmcache.run.workspace.link_directories",
         "swarmcache.system.service.start_up",
     ),
     code_archive.CODEC: (code_archive.ZSTD_MODULE,),

@@ -12,11 +12,10 @@ not begin to expire.
 
 from __future__ import annotations
 
-import glob
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -28,6 +27,7 @@ from swarmcache.run.logic.protocol import Serving
 from swarmcache.run.reports import Pulse, first_that_fit, listed, send_problem
 from swarmcache.run.workspace import get_writes
 from swarmcache.run.workspace.kept_cache import FILES_NAME
+from swarmcache.run.workspace.killed_directories import is_own_directory, remove
 from swarmcache.run.workspace.places import socket_places
 from swarmcache.run.workspace.removal import remove_tree
 from swarmcache.system.files.descriptors import closing_fd
@@ -71,7 +71,7 @@ def _rescue(directory: Path, on_progress: OnProgress) -> None:
         for name in filter(is_view_lock, names):
             _set_view_aside(user_directory, name.removesuffix(LOCK_SUFFIX), on_progress)
         for name in os.listdir(user_directory):
-            if name.startswith(KILLED_PREFIX) and _is_own_directory(user_directory + b"/" + name):
+            if name.startswith(KILLED_PREFIX) and is_own_directory(user_directory + b"/" + name):
                 move_out(user_directory + b"/" + name, base, name)
     _rescue_get_writes(directory, on_progress, cache_stays=False)
 
@@ -106,7 +106,7 @@ def _rescue_get_writes(directory: Path, on_progress: OnProgress, *, cache_stays:
 def _directory_beside(cache: Path, name: bytes) -> bytes:
     """The directory of a killed job beside a cache, which is made if need be. Raises OSError."""
     top = os.path.join(os.path.realpath(bytes(cache.parent)), name)
-    if _is_own_directory(top):
+    if is_own_directory(top):
         with suppress(FileNotFoundError):  # its new files have not been named yet
             os.unlink(top + b"/" + TOLD_MARK)
         return top
@@ -130,7 +130,7 @@ def _remove_copies(directory: Path, on_progress: OnProgress) -> None:
         while pending:
             if (path := pending.pop()) in above_written:
                 pending += [path + b"/" + name for name in os.listdir(path)]
-            elif _is_own_directory(path):
+            elif is_own_directory(path):
                 remove_tree(_path(path), on_progress)
             elif path not in written:
                 with suppress(OSError):
@@ -141,9 +141,9 @@ def _remove_copies(directory: Path, on_progress: OnProgress) -> None:
 def _user_directories(directory: Path) -> list[tuple[bytes, list[bytes]]]:
     """The users' directories in a directory of ``run``, with their entries. Raises OSError."""
     cache = bytes(directory / FILES_NAME)
-    names = os.listdir(cache) if _is_own_directory(cache) else []
+    names = os.listdir(cache) if is_own_directory(cache) else []
     paths = (cache + b"/" + name for name in names if name != _OWN)
-    return [(path, os.listdir(path)) for path in paths if _is_own_directory(path)]
+    return [(path, os.listdir(path)) for path in paths if is_own_directory(path)]
 
 
 def _set_view_aside(user_directory: bytes, view: bytes, on_progress: OnProgress) -> None:
@@ -184,44 +184,6 @@ def move_out(path: bytes, base: bytes, name: bytes) -> bytes:
     return target
 
 
-def beside_caches(places: Iterable[Path]) -> list[bytes]:
-    """This user's directories of killed jobs that are in these places, or have a link there."""
-    return sorted({directory for _, directory in _entries_in(places) if directory})
-
-
-def remove_stale_links(places: Iterable[Path]) -> None:
-    """Remove this user's links to directories of killed jobs that are gone."""
-    for path, directory in _entries_in(places):
-        if not directory and os.path.islink(path):
-            with suppress(OSError):
-                os.unlink(path)
-
-
-def _entries_in(places: Iterable[Path]) -> Iterator[tuple[bytes, bytes]]:
-    """Each entry of this user that is named after a killed job, with its ``_directory_at``."""
-    for place in {os.path.realpath(bytes(place)) for place in places}:
-        for path in glob.glob(os.path.join(glob.escape(place), KILLED_PREFIX + b"*")):
-            with suppress(OSError):
-                if os.lstat(path).st_uid == os.geteuid():
-                    yield path, _directory_at(path)
-
-
-def _directory_at(path: bytes) -> bytes:
-    """The user's directory at a path or behind the link there; or empty. Raises OSError."""
-    target = os.readlink(path) if os.path.islink(path) else path
-    has_same_name = os.path.basename(target) == os.path.basename(path)
-    return target if has_same_name and _is_own_directory(target) else b""
-
-
-def _is_own_directory(path: bytes) -> bool:
-    """Whether a directory of this user is at a path, and no link to one. Raises OSError."""
-    try:
-        status = os.lstat(path)
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
-
-
 def announce(directories: Iterable[bytes]) -> None:
     """Name some directories of killed jobs that no job has named yet, which starts their age."""
     untold = [top for top in directories if not os.path.lexists(top + b"/" + TOLD_MARK)]
@@ -257,13 +219,6 @@ def remove_expired(directories: Iterable[bytes], on_progress: OnProgress) -> Non
             max_age_s = load_max_age_s(os.environ)
             if max_age_s is not None and was_told_before(time.time() - max_age_s, name, base_fd):
                 remove(directory, on_progress)
-
-
-def remove(directory: bytes, on_progress: OnProgress = lambda: None) -> bool:
-    """Remove one of ``beside_caches`` with its link. Returns whether it is gone."""
-    remove_tree(_path(directory), on_progress)
-    remove_stale_links(place.path for place in socket_places())
-    return not os.path.lexists(directory)
 
 
 def _path(path: bytes) -> Path:

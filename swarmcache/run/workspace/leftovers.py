@@ -16,7 +16,7 @@ from pathlib import Path
 
 from swarmcache.run.processes import fork_child
 from swarmcache.run.reports import clean_up_pulse
-from swarmcache.run.workspace import killed_files
+from swarmcache.run.workspace import killed_directories, killed_files
 from swarmcache.run.workspace.owners import IsNeeded, is_reserved
 from swarmcache.run.workspace.removal import remove_tree
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
@@ -45,17 +45,17 @@ def remove_in_background(
 
     def announce() -> None:
         if announces:
-            killed_files.announce(killed_files.beside_caches(parents))
+            killed_files.announce(killed_directories.beside_caches(parents))
 
     def clean_up(seized: Sequence[Path]) -> None:
         pulse = clean_up_pulse()
         remove(seized, pulse, announce)
-        killed_files.remove_expired(killed_files.beside_caches(parents), pulse)
+        killed_files.remove_expired(killed_directories.beside_caches(parents), pulse)
 
     with ExitStack() as locks, suppress(OSError):
-        killed_files.remove_stale_links(parents)
+        killed_directories.remove_stale_links(parents)
         leftovers = seize(parents, locks, is_needed, swarm)
-        if leftovers or killed_files.beside_caches(parents):
+        if leftovers or killed_directories.beside_caches(parents):
             child = fork_child(lambda: clean_up(leftovers))
             stack.callback(os.waitpid, child, 0)
 

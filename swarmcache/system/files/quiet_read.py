@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import errno
 import os
-import platform
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 
@@ -31,7 +30,7 @@ _CLASS_NONE, _CLASS_IDLE = 0 << 13, 3 << 13
 _WHO_THREAD = 1  # IOPRIO_WHO_PROCESS, which with id 0 is the calling thread
 # glibc has no wrapper for this call. Numbers from the kernel's asm/unistd.h.
 _IOPRIO_SET = {"x86_64": 251, "aarch64": 30, "riscv64": 30, "ppc64le": 273, "s390x": 282}
-_ioprio_set = _IOPRIO_SET.get(platform.machine())
+_ioprio_set = _IOPRIO_SET.get(os.uname().machine)
 
 
 def open_quietly(name: str, dir_fd: int) -> int:

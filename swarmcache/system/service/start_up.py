@@ -24,7 +24,7 @@ def lasting_imports() -> Iterator[None]:
     """
     gc.disable()
     try:
-        with _without_certificates():
+        with without_certificates():
             yield
     finally:
         gc.freeze()
@@ -41,7 +41,7 @@ def collect_garbage_rarely() -> None:
 
 
 @contextmanager
-def _without_certificates() -> Iterator[None]:
+def without_certificates() -> Iterator[None]:
     """Hide the system's CA certificates from OpenSSL during the block.
 
     The import of aiohttp parses them all twice, which takes as long as the rest of that import.

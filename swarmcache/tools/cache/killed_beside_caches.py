@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmcache.engine.wire.local import FileOutcome
-from swarmcache.run.workspace import killed_files
+from swarmcache.run.workspace import killed_directories
 from swarmcache.run.workspace.places import socket_places
 from swarmcache.run.workspace.walking import walk
 from swarmcache.tools.cache.killed_outcomes import note, removal
@@ -26,13 +26,13 @@ def remove(paths: Sequence[bytes]) -> list[FileOutcome]:
     outcomes = []
     for top in _directories():
         if top in paths:
-            size_bytes, is_gone = _size_bytes(top), killed_files.remove(top)
+            size_bytes, is_gone = _size_bytes(top), killed_directories.remove(top)
             outcomes.append(removal(top, size_bytes, is_gone=is_gone))
     return outcomes
 
 
 def _directories() -> list[bytes]:
-    return killed_files.beside_caches(place.path for place in socket_places())
+    return killed_directories.beside_caches(place.path for place in socket_places())
 
 
 def _size_bytes(top: bytes) -> int:

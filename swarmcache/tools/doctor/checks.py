@@ -25,7 +25,8 @@ from swarmcache.engine.config.loading import Loaded, load_with_origins
 from swarmcache.engine.daemon.local.listener import check_socket_directory
 from swarmcache.engine.logic.networks import ranked
 from swarmcache.engine.net import interfaces
-from swarmcache.engine.net.direct import daemon_traces, is_head, tracker_status
+from swarmcache.engine.net.direct import tracker_status
+from swarmcache.engine.net.this_host import daemon_traces, is_head
 from swarmcache.engine.wire.status import Cluster, Document, Node
 from swarmcache.errors import (
     AuthenticationFailed,

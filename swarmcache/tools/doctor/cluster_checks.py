@@ -13,10 +13,11 @@ from contextlib import closing
 
 from swarmcache.engine.config import START_TRACKER, Config, load_secrets
 from swarmcache.engine.daemon.sources.mounts import unmatched_file_servers
-from swarmcache.engine.net.direct import direct_rpc, is_this_host
+from swarmcache.engine.net.direct import direct_rpc
 from swarmcache.engine.net.interfaces import advice_on_advertised
 from swarmcache.engine.net.lifecycle import check_encryption_usable
 from swarmcache.engine.net.link import node_behind
+from swarmcache.engine.net.this_host import is_this_host
 from swarmcache.engine.terminal.output import duration_text, shown_path
 from swarmcache.engine.wire.auth import ClusterKey
 from swarmcache.engine.wire.control import NodeAddress

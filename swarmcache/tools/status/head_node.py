@@ -8,9 +8,10 @@ from pathlib import Path
 
 from swarmcache.engine.client.local_socket import standing_sockets
 from swarmcache.engine.config import load
-from swarmcache.engine.net.direct import ask_nodes, is_this_host, tracker_status
+from swarmcache.engine.net.this_host import is_this_host
 from swarmcache.engine.wire.status import Cluster
 from swarmcache.errors import ConfigError, DaemonUnavailable, ReasonCode, RemoteError
+from swarmcache.system.service.start_up import without_certificates
 from swarmcache.tools.status.node_queries import Ask
 from swarmcache.values.locations import private_secret_dir
 
@@ -42,6 +43,10 @@ def ask_tracker_instead(
         raise no_daemon
     if config.cluster.secret_file is None and not os.path.isdir(private_secret_dir(os.geteuid())):
         raise no_daemon  # this user has never started a tracker here
+
+    with without_certificates():  # only a head pays for the import of aiohttp
+        from swarmcache.engine.net.direct import ask_nodes, tracker_status
+
     try:
         return partial(ask_nodes, config), tracker_status(config)
     except ConfigError as error:

@@ -7,6 +7,7 @@ from typing import Any
 
 from swarmcache.engine.client import cache_client, threads
 from swarmcache.engine.client.daemon_client import BaseClient
+from swarmcache.engine.net.this_host import is_this_host
 from swarmcache.engine.wire import json_output
 from swarmcache.engine.wire.control import AdminQuery, ReportUsage, UsageReported
 from swarmcache.engine.wire.local import (
@@ -56,8 +57,6 @@ def ranks_users(status: Mapping[str, Any]) -> bool:
         return True
     if node.get("settings") is None:  # only an admin gets them
         return False
-
-    from swarmcache.engine.net.direct import is_this_host
 
     tracker = HostPort.parse(node["tracker"])
     try:

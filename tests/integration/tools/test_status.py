@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from swarmcache.engine.commands.app import run
-from swarmcache.engine.net.direct import is_this_host
+from swarmcache.engine.net.this_host import is_this_host
 from swarmcache.engine.terminal.layout import CLEAR_BELOW, CLEAR_LINE, HOME
 from swarmcache.tools.status.node_queries import ranks_users
 from swarmcache.values.units import HostPort
@@ -129,7 +129,7 @@ def test_only_an_admin_on_the_trackers_host_asks_the_nodes_for_their_users(
     as_user = status()
     as_user["node"]["settings"] = None
     assert not ranks_users(as_user)
-    monkeypatch.setattr("swarmcache.engine.net.direct.is_this_host", lambda _: False)
+    monkeypatch.setattr("swarmcache.tools.status.node_queries.is_this_host", lambda _: False)
     assert "users" not in status()
 
 

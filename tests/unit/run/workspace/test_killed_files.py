@@ -10,7 +10,7 @@ import pytest
 
 from swarmcache.directories.records.given import GIVEN_PREFIX, encode_given
 from swarmcache.errors import DaemonRefused
-from swarmcache.run.workspace import killed_files, leftovers
+from swarmcache.run.workspace import killed_directories, killed_files, leftovers
 from swarmcache.run.workspace.get_writes import UnsavedMark, note_saved
 from swarmcache.run.workspace.places import Place
 from swarmcache.run.workspace.view_locks import reset_if_killed, take_view
@@ -27,7 +27,8 @@ KILLED = "swarmcache-killed-7-ab"
 def view(tmp_path, monkeypatch):
     """That of a killed job, which was given `d/input`."""
     (tmp_path / "sockets").mkdir()
-    monkeypatch.setattr(killed_files, "socket_places", lambda: [Place(tmp_path / "sockets")])
+    for module in (killed_files, killed_directories):
+        monkeypatch.setattr(module, "socket_places", lambda: [Place(tmp_path / "sockets")])
     view = left_in(tmp_path / "base", "stable0.cache") / "files/me/swarmcache-view-0"
     write(view, {"d/input": "in"})
     status = (view / "d/input").stat()
@@ -57,10 +58,10 @@ def test_only_results_stay_and_only_their_user_reaches_them(view, tmp_path):
 
     assert sweep(tmp_path) == [f"{KILLED}/e/closed/result", f"{KILLED}/e/link"]
     top = tmp_path / "base" / KILLED
-    assert killed_files.beside_caches([tmp_path / "sockets"]) == [bytes(top)]
+    assert killed_directories.beside_caches([tmp_path / "sockets"]) == [bytes(top)]
     assert top.stat().st_mode & 0o777 == 0o700 and (tmp_path / "outside/file").exists()
 
-    assert killed_files.remove(bytes(top)) and os.listdir(tmp_path / "sockets") == []
+    assert killed_directories.remove(bytes(top)) and os.listdir(tmp_path / "sockets") == []
 
 
 def test_an_edited_input_is_a_result(view, tmp_path):
@@ -170,7 +171,7 @@ def test_a_stale_link_outlasts_a_listing_but_not_the_start_of_a_job(tmp_path):
     for name in (KILLED, f"{KILLED}-gone"):
         (sockets / name).symlink_to(tmp_path / "base" / name)
 
-    assert killed_files.beside_caches([sockets]) == [bytes(tmp_path / "base" / KILLED)]
+    assert killed_directories.beside_caches([sockets]) == [bytes(tmp_path / "base" / KILLED)]
     assert len(os.listdir(sockets)) == 3
 
     with ExitStack() as stack:
@@ -186,7 +187,7 @@ def test_the_directories_and_links_of_other_users_are_not_mine(tmp_path):
     for path in (tmp_path / KILLED, tmp_path / "base" / f"{KILLED}c"):
         os.lchown(path, ANN, ANN)
 
-    assert killed_files.beside_caches([tmp_path]) == []
+    assert killed_directories.beside_caches([tmp_path]) == []
 
 
 def test_a_view_is_not_reset_while_its_job_may_run(view, tmp_path):
