@@ -188,9 +188,9 @@ class _Loop:
             if waits - began_waits >= preemptions - began_preemptions:
                 return
             # It has waited for a core, as beside a busy job, which more threads would make worse.
-            began_s, began_cpu_s = clock(), time.thread_time()
+            # The work so far still counts, or the next single wait for the GIL would decide.
+            began_s = clock() - computed_s
             began_waits, began_preemptions = waits, preemptions
-            slow_at_s = began_s + WAIT_MIN_S
 
     def _call_next(self) -> None:
         try:

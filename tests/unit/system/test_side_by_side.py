@@ -48,6 +48,18 @@ def test_calls_that_wait_only_for_a_core_start_no_thread(monkeypatch):
     assert parallel_map(abs, range(100)) == list(range(100))
 
 
+def test_a_short_wait_after_much_work_on_a_busy_node_starts_no_thread(monkeypatch):
+    # After each call: the time, the CPU time, and the numbers of waits and preemptions.
+    states = [(0.0, 0.0, 0, 0), (10.0, 1.0, 0, 5), (10.5, 1.0, 1, 5), (10.5, 1.0, 1, 5)]
+    monkeypatch.setattr(time, "perf_counter", lambda: states[0][0])
+    monkeypatch.setattr(time, "thread_time", lambda: states[0][1])
+    monkeypatch.setattr(loops, "_switches", lambda: states[0][2:])
+    monkeypatch.setattr(_thread, "start_new_thread", lambda *_: pytest.fail("a thread"))
+    states += states[-1:] * 2
+
+    assert len(parallel_map(lambda _: states.pop(0), range(5))) == 5
+
+
 @pytest.mark.parametrize(("disregarded_s", "expected"), [(1.0, []), (0.5, [1])])
 def test_only_the_rest_of_a_disregarded_wait_starts_helpers(monkeypatch, disregarded_s, expected):
     results, started = [], []
