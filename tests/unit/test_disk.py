@@ -37,6 +37,7 @@ from swarmcache.system.files.disk_calls import reserve
 from swarmcache.system.files.process_scan import Scan
 from swarmcache.system.service.executor import ThreadPool
 from swarmcache.values.ids import VersionId
+from tests.support.descriptors import has_open
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -216,6 +217,25 @@ def test_a_new_replica_is_not_taken_for_a_deleted_file_that_had_its_inode(
     assert two.in_use([older, newer]) == {older}
     monkeypatch.setattr(in_use, "SEEN_MAX_S", 0.0)
     assert two.in_use([older, newer]) == {older, newer}, "the next scan counts for both"
+
+
+def test_a_replica_that_cannot_be_examined_for_a_peer_is_closed(two, monkeypatch):
+    version, data = a_file(9000)
+    fill(two.begin(version, CHUNK_BYTES), data).publish([ME])
+    earlier = two.open_source(version.version_id)
+    file = Path(f"/proc/self/fd/{earlier.fd}").readlink()
+
+    def fail(_fd):
+        raise OSError(errno.ENOMEM, "no memory")
+
+    with monkeypatch.context() as patched, pytest.raises(LocalError):
+        patched.setattr(os, "fstat", fail)
+        two.open_source(version.version_id)
+    earlier.close()
+    two.close_unused_files()
+    two.close_unused_files()
+
+    assert not has_open(file)
 
 
 def test_a_replica_stays_open_only_while_it_is_sent(two: Cache) -> None:
