@@ -85,7 +85,7 @@ def scan_processes(
     ``identify``: fill in ``opened``. ``naming``: collect the ``words`` that contain this.
     """
     began_s = procfs.thread_cpu_s()
-    pids = [pid for pid in procfs.process_ids() if pid != but]
+    pids = [pid for pid in procfs.process_ids() if pid != but and not procfs.is_hidden(pid)]
     processes = [f"/proc/{pid}" for pid in pids]
     scan = _scan_roots(processes, file_systems)
     mount_ids = {mount.mount_id for mount in scan.mounts}

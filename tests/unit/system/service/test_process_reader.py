@@ -1,5 +1,6 @@
 """The daemon's reads of processes that are stuck in the kernel."""
 
+import errno
 import os
 import subprocess
 import threading
@@ -108,6 +109,23 @@ def test_a_pass_over_processes_that_answer_changes_threads_once(node, monkeypatc
 
     assert scan_processes(set(), naming=b"mark").words == {b"A=mark"}
     assert len(calls) == 1
+
+
+def test_a_scan_reads_nothing_of_a_process_that_it_may_not_inspect(node, monkeypatch):
+    hidden, *others = node.pids
+    examined, readlink, rest_mark = [], os.readlink, procfs.rest_mark
+
+    def refusing(path, **options):
+        if os.fsdecode(path).startswith(f"/proc/{hidden}/"):
+            raise PermissionError(errno.EACCES, "hidden")
+        return readlink(path, **options)
+
+    monkeypatch.setattr(os, "readlink", refusing)
+    monkeypatch.setattr(procfs, "rest_mark", lambda it: examined.append(it) or rest_mark(it))
+
+    scan_processes(set())
+
+    assert set(examined) == {f"/proc/{pid}" for pid in others}
 
 
 def test_an_error_in_a_pass_reaches_its_caller(node):
