@@ -165,6 +165,7 @@ def _import_everything():
     """Also what commands import late: another user may be unable to read this checkout."""
     import encodings.idna  # noqa: F401
 
+    import cryptography.hazmat.backends.openssl.backend  # noqa: F401 (the first key imports it)
     import uvloop  # noqa: F401
 
     import swarmcache.cli
@@ -173,8 +174,10 @@ def _import_everything():
     import swarmcache.engine.client.directory_options
     import swarmcache.engine.client.parallel_parts
     import swarmcache.engine.config.listing
+    import swarmcache.engine.wire.noise
     import swarmcache.inputs.bundle_get
     import swarmcache.peer
+    import swarmcache.site_list.driver
     import swarmcache.system.service.logs
     import swarmcache.tools.doctor.checks
     import swarmcache.tracker  # noqa: F401
@@ -183,6 +186,19 @@ def _import_everything():
     with contextlib.redirect_stdout(io.StringIO()):
         app.run(["--help"])
         app.run(["ls", "--help"])
+
+
+def _build_decoders():
+    """Each is built on its first use, which would otherwise be in every forked process."""
+    from swarmcache.engine.wire import control, local
+    from swarmcache.errors import BadMessage
+
+    for decode in (
+        *(control.decode_to_tracker, control.decode_from_tracker),
+        *(local.decode_request, local.decode_cache_answer, local.decode_node_answer),
+    ):
+        with contextlib.suppress(BadMessage):
+            decode(b"")
 
 
 def _serve():
@@ -260,6 +276,7 @@ def _main():
     sys.path.insert(0, str(REPOSITORY))
     gc.disable()
     _import_everything()
+    _build_decoders()
     gc.freeze()
     gc.enable()
     request = _serve()
