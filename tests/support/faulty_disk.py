@@ -61,22 +61,24 @@ _CHANGING = _ALLOCATING | {
 _OPENING = {"listdir", "open", "scandir", "sqlite_open"}
 _SHORT = {"pwrite", "write"}
 
+Stack = tuple[tuple[str, int], ...]  # files and line numbers
+
 
 @dataclass(frozen=True)
 class Call:
-    """One call of the reference run. ``stack``: the lines of swarmcache that led to it."""
+    """One call. ``stack``: in the reference run, the lines of swarmcache that led to it."""
 
     name: str
     makes_file: bool
-    stack: tuple[tuple[str, int], ...]
+    stack: Stack
 
     @staticmethod
-    def of(name: str, arguments: Arguments) -> Call:
+    def of(name: str, arguments: Arguments, stack: Stack = ()) -> Call:
         flags = arguments[1] if name == "open" and len(arguments) > 1 else 0
-        return Call(name, bool(flags & os.O_CREAT) or name == "sqlite_open", _stack())
+        return Call(name, bool(flags & os.O_CREAT) or name == "sqlite_open", stack)
 
 
-def _stack() -> tuple[tuple[str, int], ...]:
+def _stack() -> Stack:
     lines = []
     frame: FrameType | None = sys._getframe()
     while frame is not None:
@@ -127,7 +129,7 @@ class CallCounter:
         self.calls: list[Call] = []
 
     def call(self, name: str, arguments: Arguments, keywords: Keywords, do: Do) -> Any:
-        self.calls.append(Call.of(name, arguments))
+        self.calls.append(Call.of(name, arguments, _stack()))
         return do(*arguments, **keywords)
 
 
@@ -138,15 +140,12 @@ class FaultyDisk:
         self._number = number
         self._fault = fault
         self._count = 0
-        self.hit: Call | None = None
 
     def call(self, name: str, arguments: Arguments, keywords: Keywords, do: Do) -> Any:
         number, self._count = self._count, self._count + 1
         due = number == self._number or (self._fault.lasting and number > self._number)
-        call = Call.of(name, arguments) if due else None
-        if call is None or not self._fault.can_hit(call):
+        if not due or not self._fault.can_hit(Call.of(name, arguments)):
             return do(*arguments, **keywords)
-        self.hit = self.hit or call
         if self._fault.code == 0:
             fd, data, *rest = arguments
             return do(fd, data[: (len(data) + 1) // 2], *rest, **keywords)
