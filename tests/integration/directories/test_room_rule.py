@@ -17,13 +17,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache import Client, disk, peer
+from swarmcache import Client
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import LOOK_UP_MAX
-from swarmcache.engine.wire.snapshot import is_of_a_directory
+from tests.support.directories import listing_daemon
 from tests.support.local_daemons import LocalDaemons
-from tests.support.tight_disk import replace
-from tests.support.users import ANN
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -57,23 +55,6 @@ class Cost:
     singles: int
 
 
-def attach(directory, disks):
-    """Make this process a daemon that lists its single downloads, and has further disks."""
-    begin = disk.Cache.begin
-
-    def note_and_begin(cache, version, *arguments):
-        if not is_of_a_directory(version):
-            with open(f"{directory}/singles", "ab") as file:
-                file.write(version.path + b"\n")
-        return begin(cache, version, *arguments)
-
-    replace(disk.Cache, "begin", note_and_begin)
-    replace(disk, "check_places", lambda roots: None)  # the disks are on one file system
-    replace(peer, "SITE_UID", ANN)  # or the user's limit would not apply to root
-    for number in range(1, disks):
-        sys.argv += ["--cache-dir", f"{directory}/disk{number}"]
-
-
 def start_node(daemons, directory, settings, disks):
     for number in range(disks):
         (directory / f"disk{number}").mkdir(parents=True)
@@ -81,7 +62,7 @@ def start_node(daemons, directory, settings, disks):
 
     code = (
         f"import sys; sys.path.insert(0, {str(Path(__file__).parents[3])!r})\n"
-        f"from {__name__} import attach; attach({str(directory)!r}, {disks})\n"
+        f"from {listing_daemon.__name__} import attach; attach({str(directory)!r}, {disks})\n"
         "from swarmcache.cli import main; sys.exit(main())"
     )
     command = [sys.executable, "-c", code]
