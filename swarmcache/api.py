@@ -54,11 +54,11 @@ class Client(client.BaseClient):
 
         ``destination`` is that path, or a directory that receives the source under its own name.
         ``update``: skip each file whose destination is newer, or has the same mtime and size.
-        ``register``: cache files above 256 KiB here. ``timeout_s``: fail if the copy takes longer,
-        also if the file server hangs. An exception in ``on_progress`` cancels the copy. Raises
-        CopyFailed, in which case no file has been replaced, unless the message names a special file
-        that was left out, or the final rename. If a system call has failed, ``__cause__`` has its
-        ``errno``.
+        ``register``: cache files above 256 KiB here, and renew your copies of smaller ones.
+        ``timeout_s``: fail if the copy takes longer, also if the file server hangs. An exception in
+        ``on_progress`` cancels the copy. Raises CopyFailed, in which case no file has been
+        replaced, unless the message names a special file that was left out, or the final rename. If
+        a system call has failed, ``__cause__`` has its ``errno``.
         """
         with IMPORTING:
             from swarmcache.writeback.copy import copy_files

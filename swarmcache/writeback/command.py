@@ -37,7 +37,7 @@ def cp(
     bundle: BundleOption = None,
     register: Annotated[
         bool,
-        typer.Option("--register/--no-register", help="Cache results above 256 KiB on this node."),
+        typer.Option("--register/--no-register", help="Cache large results, and renew copies."),
     ] = True,
     timeout: Annotated[
         float | None,
@@ -55,9 +55,10 @@ def cp(
     never replaces the file that it leads to.
 
     Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
-    and renamed into place, with the mode and modification time of SRC. A file above 256 KiB is also
-    cached on this node if there is room, without a second transfer. If the daemon or tracker is
-    unavailable, the file is still copied, with a notice.
+    and renamed into place, with the mode and modification time of SRC. A file is also cached on
+    this node, without a second transfer, if it is above 256 KiB, or if you have a copy there of its
+    destination or of a directory above that. If the daemon or tracker is unavailable, the file is
+    still copied, with a notice.
 
     With -r, the data is first written under hidden names. Each new directory then appears at once
     with its content. Files that go into existing directories follow, oldest first, so that a file

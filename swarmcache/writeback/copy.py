@@ -59,9 +59,9 @@ def copy_files(
     and with None the suffix decides. ``recursive``: copy directories, with an outcome for each
     failure and each file that is copied or compared; a destination that is an unfinished copy of
     the only source is completed. ``update``: skip a file whose destination is newer, or has its age
-    and size. ``register``: cache the copies above 256 KiB. ``timeout_s`` covers the whole call.
-    ``on_progress`` is called in bursts, ``progress_pause_s`` apart. ``on_target`` gets the path
-    that each source will have, in another thread.
+    and size. ``register``: cache the results above 256 KiB, and those that outdate a copy.
+    ``timeout_s`` covers the whole call. ``on_progress`` is called in bursts, ``progress_pause_s``
+    apart. ``on_target`` gets the path that each source will have, in another thread.
 
     Raises UsageError for invalid arguments. All other failures are outcomes.
     """

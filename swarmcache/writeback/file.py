@@ -107,7 +107,6 @@ class FileCopy:
         self._temporary = ""  # the name of the temporary file, while it exists
         self._renaming = False
         self._in_place = False
-        self._has_ended = False
         self._begun_ns: int | None = None  # of its writing, by the wall clock
         self._is_time_moved = False
         self._is_source_open = False  # for writing, before its first byte was read
@@ -115,10 +114,10 @@ class FileCopy:
     def abandoned(self, reason: str) -> CopyOutcome:
         """The outcome if the copy is stuck now. Called in the caller's thread."""
         outcome = replace(self.outcome, notes=list(self.outcome.notes))
-        if self._has_ended:
-            return outcome
-
-        if self._in_place:
+        if self.published:
+            if self.published.awaits_offer:
+                outcome.not_registered = reason
+        elif self._in_place:
             outcome.not_registered = reason if self._is_to_be_cached() else ""
         elif self._renaming:
             outcome.error = f"{reason}; the complete copy may still replace the destination"
@@ -147,7 +146,7 @@ class FileCopy:
             self.published = self._written(place.path, b"")
             if self.published.is_to_be_cached:
                 offer(self._run, self.published, fd, source.fd)
-            self._has_ended = True
+                self.published.is_offered = True
 
     def stage(self, target: bytes, staged_path: Callable[[bytes], bytes]) -> Written | None:
         """Copy the file without publishing it. Returns None after an error, or with ``kept``.
@@ -404,13 +403,13 @@ class FileCopy:
             self._wait_for_tick(slot)
 
     def _wait_for_tick(self, slot: HeldSlot) -> None:
-        """If the copy will be cached, wait until a later write would get another mtime.
+        """If the copy may be cached, wait until a later write would get another mtime.
 
         This sleeps up to 2 s, but only for a freshly written source on a file system with
         whole-second timestamps, such as Lustre. Finer ticks have passed by the end of the copy.
         """
         self._wait_for_moved_time()
-        if not self._is_to_be_cached() or slot.reason:
+        if not self._run.register or slot.reason:
             return
 
         mtime_ns = self._status.st_mtime_ns

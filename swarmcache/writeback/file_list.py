@@ -22,7 +22,7 @@ from swarmcache.writeback.link_targets import (
     is_relocated_copy,
 )
 from swarmcache.writeback.pipeline import OrderedWrites, Position, Step
-from swarmcache.writeback.replica import Written
+from swarmcache.writeback.replica import Written, offer_tiny
 from swarmcache.writeback.reports import report
 from swarmcache.writeback.session import CopyOutcome, Run
 from swarmcache.writeback.target import TAKEN, real_place
@@ -61,8 +61,10 @@ class ListCopy:
                 yield outcome
 
     def _tell_daemon(self) -> None:
-        """Report all files that are in place by now, so that they share one request."""
-        report(self._run, dict(self._untold.popleft() for _ in range(len(self._untold))))
+        """Report all files that are in place by now in one request, and offer the wanted ones."""
+        results = dict(self._untold.popleft() for _ in range(len(self._untold)))
+        report(self._run, results)
+        offer_tiny(self._run, results.values())
 
     def _copy_file(self, pair: tuple[bytes, bytes], position: Position) -> CopyOutcome:
         source, target = pair

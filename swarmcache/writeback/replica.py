@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
+from typing import TypeVar
 
 from msgspec import Struct
 
@@ -16,8 +18,10 @@ from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.engine.client.threads import check_cancelled
 from swarmcache.engine.wire.local import (
-    NoteResults,
+    End,
+    Failed,
     OfferReplica,
+    Working,
     decode_cache_answer,
     encode_request,
 )
@@ -31,12 +35,15 @@ from swarmcache.errors import (
 from swarmcache.system import open_files
 from swarmcache.system.clock import now_s
 from swarmcache.values.ids import Digest
+from swarmcache.writeback.pipeline import for_each
 from swarmcache.writeback.session import CopyOutcome, Run
 
 _OPEN = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _CHANGED = "the source has changed since"
 _COPY_CHANGED = "another process has changed the copy"
 _OWNER_RIGHTS = stat.S_IRUSR | stat.S_IWUSR
+
+Answer = TypeVar("Answer")
 
 
 class Written(Struct, eq=False):
@@ -46,7 +53,7 @@ class Written(Struct, eq=False):
     ``source_status``: that of the source when it was read. ``replaces``: ``path`` has another file.
     ``digest``: None if ``--update`` has skipped the file. ``is_backdated``: its mtime must stay
     earlier than that of its source, which was open for writing. ``is_new``: this command has
-    written it. ``is_to_be_cached``: see ``needs_replica``.
+    written it. ``is_to_be_cached``: ``needs_replica`` says so, or it outdates a copy (``reports``).
     """
 
     outcome: CopyOutcome
@@ -59,10 +66,21 @@ class Written(Struct, eq=False):
     is_backdated: bool = False
     is_new: bool = False
     is_to_be_cached: bool = False
+    is_offered: bool = False
+
+    @property
+    def awaits_offer(self) -> bool:
+        return self.is_to_be_cached and not self.is_offered
+
+    @property
+    def is_tiny(self) -> bool:
+        return self.outcome.size_bytes <= TINY_FILE_MAX_BYTES
 
 
 def needs_replica(status: os.stat_result, begun_ns: int | None) -> bool:
-    """Whether to cache a result. ``begun_ns``: when its writing began; None for an identical file.
+    """Whether to cache a result even if it outdates no copy.
+
+    ``begun_ns``: when its writing began; None for an identical file.
 
     Caching a tiny file costs more than writing it, and more than reading it again. But a ctime
     that only repeats an earlier mtime, as on sshfs, is no real one. An earlier file at that path
@@ -87,12 +105,20 @@ def offer(run: Run, written: Written, file_fd: int, source_fd: int) -> None:
         return
 
     check_cancelled()
-    run.release_slot()  # building a replica is slow and needs no slot
+    if not written.is_tiny:
+        run.release_slot()  # building a replica is slow and needs no slot
     assert written.digest is not None, "a skipped file is offered"
     try:
-        send(run, OfferReplica(written.digest), [file_fd, source_fd])
+        request = encode_request(OfferReplica(written.digest))
+        send(run, request, decode_cache_answer, [file_fd, source_fd])
     except (DaemonUnavailable, DaemonRefused, BadMessage) as error:
         outcome.not_registered = str(error)
+
+
+def offer_tiny(run: Run, published: Iterable[Written]) -> None:
+    """Offer the tiny files that await it, side by side: their time goes into round trips."""
+    files = [file for file in published if file.is_tiny and file.awaits_offer]
+    for_each(partial(offer_published, run), files)
 
 
 def offer_published(run: Run, written: Written) -> None:
@@ -111,14 +137,20 @@ def offer_published(run: Run, written: Written) -> None:
             outcome.not_registered = f"cannot open the copy again: {reason_of(error)}"
         else:
             offer(run, written, file_fd, source_fd)
+    written.is_offered = True
 
 
-def send(run: Run, request: OfferReplica | NoteResults, fds: Sequence[int] = ()) -> None:
-    """Send a request and await its end. Raises DaemonUnavailable, DaemonRefused, BadMessage."""
+def send(
+    run: Run,
+    request: bytes,
+    decode: Callable[[bytes], Answer | End | Failed | Working],
+    fds: Sequence[int] = (),
+) -> list[Answer]:
+    """Send a request and return the reply. Raises DaemonUnavailable, DaemonRefused, BadMessage."""
     timeout_s = max(0.0, run.end_s - now_s())
-    connections, line = run.client.connections, encode_request(request)
-    decode = decode_cache_answer
-    list(cache_client.ask_stream(connections, line, decode, REPLY_MAX_BYTES, fds, timeout_s))
+    connections = run.client.connections
+    answers = cache_client.ask_stream(connections, request, decode, REPLY_MAX_BYTES, fds, timeout_s)
+    return list(answers)
 
 
 def _close(fd: int) -> None:
@@ -145,7 +177,7 @@ def _reopen(stack: ExitStack, written: Written) -> int:
     try:
         return checked(os.O_RDWR)
     except PermissionError as error:
-        if not written.staged:  # the mode of an earlier file is not ours to change
+        if not written.is_new:  # the mode of an earlier file is not ours to change
             raise CopyFailed("the identical destination is read-only; get can cache it") from error
 
     # The copy is read-only, so make it writable just for the open.

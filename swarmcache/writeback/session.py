@@ -72,7 +72,7 @@ class Run:
     """The state that the copies of one call share, in any of its threads.
 
     ``end_s``: their deadline. ``fault``: why the daemon is no longer contacted, so that a hung
-    daemon costs one timeout in all. ``register``: the large copies become replicas.
+    daemon costs one timeout in all. ``register``: the copies may become replicas.
     ``update``: files whose destination is up to date are skipped.
     ``abandoned(reason)``: returns the remaining outcomes if the work in progress hangs. The
     caller's thread calls it. ``queueing``: held by the one copy that waits for the slot and reports

@@ -161,6 +161,7 @@ _SYNC = Feature(
     check=_SAME_RESULTS,
     writes=True,
 )
+_REWRITTEN = replace(_warm(_write(_CP_R, _CP_R_BY_HAND, _RESULTS, _SAME_RESULTS)), rewrites_every=1)
 _UPDATE = replace(_hit(_GET, _RSYNC, _TREE, _SAME_TREE), rewrites_every=100)
 _ON_BOTH_NODES = f"{_GET} >/dev/null & SWARMCACHE_SOCKET=$NEW_NODE {_GET} && wait $!"
 _FROM_PEER = f"{_FORGET}; SWARMCACHE_SOCKET=$NEW_NODE swarmcache get $D/*/*"
@@ -209,11 +210,8 @@ FEATURES = {
         _warm(_write(_CP_R, Way("rsync -ac", "rsync -ac $D/ $COPY"), _RESULTS, _SAME_RESULTS)),
         {CPU: 20},
     ),
-    "cp_tree_rewritten": replace(
-        _warm(_write(_CP_R, _CP_R_BY_HAND, _RESULTS, _SAME_RESULTS)),
-        reset="swarmcache get $OUT/*/*",
-        rewrites_every=1,
-    ),
+    "cp_tree_rewritten": _REWRITTEN,
+    "cp_tree_rewritten_cached": replace(_REWRITTEN, reset="swarmcache get $OUT/*/*"),
     "cp_tree_update": _aim(_SYNC, {CPU: 6, TIME: 0.5}),
     "cp_tree_update_folders": replace(_SYNC, small=Input(40, 5000, 4), large=Input(8000, 5000, 4)),
     "cp_tree_update_all": replace(_SYNC, large=_RESULTS[1], adds_files=0, rewrites_every=1),

@@ -99,14 +99,10 @@ class ReplicaCopy:
                 same = source_for(file_fd, self._version, client).is_same()
             if not same:
                 raise SourceChanged("the file was changed meanwhile")
-
-            trees, path = self._cache.trees, self._version.path
-            replacing = [user for user in self._users if not trees.may_be_read(user, path)]
             with self._lock:
                 self._require_wanted()
                 partial.seen_s = None
-                partial.users += self._users  # linked if the name is free
-                partial.publish(replacing)
+                partial.publish(self._users)
                 self._published = True
         except BaseException:
             partial.discard()
@@ -138,7 +134,7 @@ class ReplicaCopy:
 
         cloned = not recovered and partial.clone(copy_fd)
         whole = blake3()
-        buffer = memoryview(bytearray(READ_SIZE_BYTES))
+        buffer = memoryview(bytearray(min(READ_SIZE_BYTES, self._version.size_bytes)))
         for chunk in range(partial.layout.chunk_count):
             hasher = blake3()
             offset = partial.layout.offset_bytes(chunk)

@@ -7,9 +7,6 @@ closes, however the client exits.
 Only a client that has the file open for writing may offer a replica. A mere reader must not decide
 which bytes other users get.
 
-A replica does not take the place of a copy that a job may read. Small results get no replica, so
-that job would find a new ``x.bam`` beside its old ``x.bai``. The next request renews both.
-
 Invariant: the client's file descriptors are closed when its request ends.
 """
 
@@ -53,9 +50,11 @@ from swarmcache.engine.logic.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.engine.logic.node.writes import WRITE_OVERRUN_S
 from swarmcache.engine.logic.size_classes import size_class
 from swarmcache.engine.wire.local import (
+    End,
     NoSlot,
     NoteResults,
     OfferReplica,
+    Outdating,
     Slot,
     SlotHeard,
     WriteSlot,
@@ -169,9 +168,10 @@ class WriteHandler:
 
     async def note_results(
         self, connection: LocalConnection, request: NoteResults, _: list[int]
-    ) -> None:
+    ) -> list[Outdating | End]:
         note = self._cache.trees.note_results
-        await self._context.on_all_disks(note, connection.user, request.files)
+        indexes = await self._context.on_all_disks(note, connection.user, request.files)
+        return [Outdating(indexes), End()]
 
     async def add_replica(
         self, connection: LocalConnection, request: OfferReplica, fds: list[int]
@@ -200,7 +200,7 @@ class WriteHandler:
         threads, cache = self._context.threads, self._cache
         version_id, uid = offer.version.version_id, offer.user.uid
         in_copy_thread = partial(threads.copy.run, uid, offer.size_class)
-        if await threads.examine.run(uid, None, self._has_replica, offer):
+        if await threads.examine.run(uid, None, cache.lookup, offer.version, offer.user):
             if await in_copy_thread(is_replica, cache, version_id, offer.digest):
                 return
             # The replica is of earlier content that has the same version id.
@@ -234,12 +234,6 @@ class WriteHandler:
                 raise LocalError(reason)
         finally:
             self._context.pending.remove(number)
-
-    def _has_replica(self, offer: Offer) -> bool:
-        """Whether the version is cached already. If so, link it as a new one would be."""
-        if self._cache.trees.may_be_read(offer.user, offer.version.path):
-            return self._cache.renew(offer.version.version_id)
-        return self._cache.lookup(offer.version, offer.user) is not None
 
     async def _make(self, offer: Offer) -> None:
         """Create the replica, or abandon it if the user's file hangs, since others wait for it."""

@@ -14,7 +14,7 @@ from swarmcache.system.clock import now_s
 from swarmcache.writeback.deferred_signals import deferred_signals
 from swarmcache.writeback.logic.copy_passes import Fate, Passes
 from swarmcache.writeback.logic.late_entries import Change
-from swarmcache.writeback.replica import Written, offer_published
+from swarmcache.writeback.replica import Written, offer_published, offer_tiny
 from swarmcache.writeback.reports import report
 from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run
 from swarmcache.writeback.source_changes import change_of, outwait_pause, wait_for_writers
@@ -110,8 +110,9 @@ class TreeCopy:
         if self._staging.notes:
             yield CopyOutcome(ledger.pairs[0][0], ledger.destination, notes=self._staging.notes)
 
+        offer_tiny(run, published)
         for file in published:
-            if file.is_to_be_cached:
+            if file.awaits_offer:
                 offer_published(run, file)
             self._unregistered.popleft()
             yield file.outcome
@@ -248,7 +249,7 @@ class TreeCopy:
         """The remaining outcomes if the copy is stuck now. Called in the caller's thread."""
         if self._unregistered is not None:
             return [
-                replace(file.outcome, not_registered=reason if file.is_to_be_cached else "")
+                replace(file.outcome, not_registered=reason) if file.awaits_offer else file.outcome
                 for file in self._unregistered.copy()
             ]
         if self._publishing:

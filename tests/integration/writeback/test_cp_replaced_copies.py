@@ -1,4 +1,4 @@
-"""``cp`` caches only large results, and no later ``get`` gives a file that it has replaced."""
+"""``cp`` caches large results and those that outdate a copy, so no ``get`` gives an old file."""
 
 import os
 from contextlib import ExitStack
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.api import Client
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.writeback import file as file_copy
@@ -66,8 +67,10 @@ def put(directory, files):
 def cp(site, tmp_path):
     """Copies files, given by name and content, as a tree or as a list."""
 
-    def copy(files, target, *, recursive=True, **options):
+    def copy(files, target, *, recursive=True, mode=0o644, **options):
         put(tmp_path, files)
+        for name in files:
+            (tmp_path / name).chmod(mode)
         sources = [bytes(tmp_path) + b"/."] if recursive else [bytes(tmp_path / n) for n in files]
         outcomes = copy_files(site.client, sources, bytes(target), recursive=recursive, **options)
         assert {(each.error, each.not_registered) for each in outcomes} == {("", "")}
@@ -83,7 +86,7 @@ both_forms = pytest.mark.parametrize("recursive", [False, True])
 
 
 @both_forms
-def test_only_a_large_result_is_cached(site, data, cp, recursive):
+def test_only_a_large_result_is_cached_if_there_is_no_copy(site, data, cp, recursive):
     files = {"small": bytes(TINY_FILE_MAX_BYTES), "large": bytes(LARGE)}
 
     cp(files, data, recursive=recursive)
@@ -165,21 +168,51 @@ def pair_at(copy):
 
 @both_forms
 @pytest.mark.parametrize("as_directory", [False, True])
-def test_a_running_job_keeps_one_state_until_a_request_renews_all(
-    site, data, cp, as_directory, recursive
-):
+def test_the_path_of_a_copy_gives_the_result(site, data, cp, as_directory, recursive):
     put(data, OLD_PAIR)
-    if as_directory:
-        copy = Path(site.client.get(data, strict=True), "x.bam")
-    else:
-        copy, _ = site.client.get_many([data / name for name in OLD_PAIR], strict=True)
+    paths = [data] if as_directory else [data / name for name in OLD_PAIR]
+    copies = [Path(site.client.get(path, strict=True)) for path in paths]
 
-    for _ in range(2):  # the second finds the replica
-        cp(NEW_PAIR, data, recursive=recursive)
-        assert pair_at(copy) == OLD_PAIR
+    cp(NEW_PAIR, data, recursive=recursive)
 
-    answer = site.client.get(data / "x.bam", strict=True)
-    assert (pair_at(answer), answer.from_file_server_bytes) == (NEW_PAIR, 0)
+    assert pair_at(copies[0] / "x.bam" if as_directory else copies[0]) == NEW_PAIR
+    again = [Path(site.client.get(copy, strict=True)) for copy in copies]
+    assert pair_at(again[0] / "x.bam" if as_directory else again[0]) == NEW_PAIR
+
+
+def test_a_copy_of_a_directory_gains_the_small_files_that_a_marker_names(site, data, cp):
+    put(data, {"latest": b"step9"})
+    copy = Path(site.client.get(data, strict=True))
+
+    cp({"step10/config": b"new", "latest": b"step10"}, data)
+
+    assert (copy / (copy / "latest").read_text() / "config").read_bytes() == b"new"
+
+
+def test_a_held_file_lies_beside_no_replaced_copy(site, data, cp):
+    put(data, OLD_PAIR)
+    site.node.get(*(data / name for name in OLD_PAIR))
+
+    cp(NEW_PAIR, data)
+
+    with Client(bytes(site.node.socket)) as client, client.hold(data / "x.bam") as copy:
+        assert pair_at(copy) == NEW_PAIR
+
+
+@both_forms
+@pytest.mark.parametrize("case", ["read-only", "identical", "no register", "empty"])
+def test_which_small_results_take_the_place_of_a_copy(site, data, cp, case, recursive):
+    content = b"" if case == "empty" else b"newer"
+    put(data, {"x": b"old"})
+    copy = Path(site.client.get(data / "x", strict=True))
+    if case == "identical":  # as after a cp that was killed
+        put(data, {"x": content})
+
+    mode = 0o444 if case == "read-only" else 0o644
+    cp({"x": content}, data, recursive=recursive, mode=mode, register=case != "no register")
+
+    assert copy.read_bytes() == (b"old" if case in ("no register", "empty") else content)
+    assert Path(site.client.get(data / "x", strict=True)).read_bytes() == content
 
 
 def test_a_hit_in_a_list_lies_beside_no_replaced_copy(site, data, cp):

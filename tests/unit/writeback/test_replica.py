@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
-from swarmcache.engine.wire.local import LINE_MAX_BYTES, encode_request
-from swarmcache.errors import DaemonRefused
+from swarmcache.engine.wire.local import LINE_MAX_BYTES, Outdating, decode_request
+from swarmcache.errors import DaemonRefused, DaemonUnavailable
 from swarmcache.writeback import reports
 from swarmcache.writeback.replica import Written, needs_replica, offer
 from swarmcache.writeback.session import CopyOutcome
@@ -14,7 +14,7 @@ from swarmcache.writeback.session import CopyOutcome
 SECOND_NS = 10**9
 NOW_NS = 1_700_000_000 * SECOND_NS
 LONG_AGO_NS = NOW_NS - 60 * SECOND_NS
-RUN = SimpleNamespace(fault="")
+RUN = SimpleNamespace(fault="", register=True)
 
 
 def status(size_bytes=1, mtime_ns=LONG_AGO_NS, ctime_ns=NOW_NS):
@@ -63,24 +63,41 @@ def test_a_source_that_has_grown_is_not_offered(tmp_path):
 @pytest.mark.parametrize("path_bytes", [5, 4096])
 def test_all_but_skipped_files_are_reported_in_requests_that_fit(monkeypatch, path_bytes):
     widest = status(1 << 62, -(1 << 63), -(1 << 63))
-    results = {b"/%0*d" % (path_bytes - 1, number): written(widest) for number in range(1000)}
+    results = {
+        b"/%0*d" % (path_bytes - 1, number): written(widest, is_new=False) for number in range(1000)
+    }
     requests = []
-    monkeypatch.setattr(reports, "send", lambda _, request: requests.append(request))
+    monkeypatch.setattr(reports, "send", lambda _, request, __: requests.append(request) or [])
 
     reports.report(RUN, results | {b"/skipped": written(digest=None)})
 
-    assert [file.path for request in requests for file in request.files] == list(results)
-    assert max(len(encode_request(request)) for request in requests) <= LINE_MAX_BYTES
+    assert [file.path for request in requests for file in decode_request(request).files] == list(
+        results
+    )
+    assert max(map(len, requests)) <= LINE_MAX_BYTES
 
 
-def test_a_refused_report_is_noted_for_the_files_that_were_written(monkeypatch):
-    def refuse(*_):
-        raise DaemonRefused("no space")
+@pytest.mark.parametrize("register", [False, True])
+def test_the_results_that_outdate_a_copy_are_to_be_cached(monkeypatch, register):
+    results = {b"/skipped": written(digest=None), b"/new": written()}
+    results |= {b"/replacing": written(), b"/empty": written(status(0))}
+    monkeypatch.setattr(reports, "send", lambda *_: [Outdating([1, 2])])
+
+    reports.report(SimpleNamespace(fault="", register=register), results)
+
+    assert [file.is_to_be_cached for file in results.values()] == [False, False, register, False]
+
+
+@pytest.mark.parametrize("error", [DaemonRefused, DaemonUnavailable])
+def test_a_failed_report_is_noted_and_a_refused_one_has_all_results_offered(monkeypatch, error):
+    def fail(*_):
+        raise error("why")
 
     results = {b"/new": written(), b"/identical": written(is_new=False)}
-    monkeypatch.setattr(reports, "send", refuse)
+    monkeypatch.setattr(reports, "send", fail)
 
     reports.report(RUN, results)
 
     notes = [file.outcome.notes for file in results.values()]
-    assert notes == [[f"{reports.NOT_REPORTED}: no space"], []]
+    assert notes == [[f"{reports.NOT_REPORTED}: why"], []]
+    assert {file.is_to_be_cached for file in results.values()} == {error is DaemonRefused}

@@ -125,8 +125,8 @@ END;
 COMMIT;
 """
 
-# See ``result_marks.py``. They are added in the same way.
-_RESULT_TABLES = """
+# See ``result_marks.py``. It is added in the same way.
+_WRITTEN_TABLE = """
 BEGIN;
 CREATE TABLE IF NOT EXISTS written (
     uid INTEGER NOT NULL,
@@ -135,15 +135,6 @@ CREATE TABLE IF NOT EXISTS written (
     PRIMARY KEY (uid, directory)
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS written_by_time ON written (uid, written_s);
-CREATE TABLE IF NOT EXISTS replacement (
-    uid INTEGER NOT NULL,
-    directory BLOB NOT NULL,
-    path BLOB NOT NULL,
-    size_bytes INTEGER NOT NULL,
-    mtime_ns INTEGER NOT NULL,
-    ctime_ns INTEGER NOT NULL,
-    PRIMARY KEY (uid, directory, path)
-) WITHOUT ROWID;
 COMMIT;
 """
 _ADD_CHARGE = """
@@ -239,7 +230,7 @@ def prepare(connection: sqlite3.Connection, path: str) -> bool:
         )
     with suppress(sqlite3.OperationalError):  # a daemon must start on a full disk, to make room
         connection.executescript(_PREFETCH_TABLE)
-        connection.executescript(_RESULT_TABLES)
+        connection.executescript(_WRITTEN_TABLE)
     connection.rollback()  # of a script that has failed midway
     return not version
 

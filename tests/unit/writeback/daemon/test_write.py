@@ -13,7 +13,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
@@ -404,8 +403,6 @@ async def test_hung_copies_block_only_their_user(
         return True
 
     class Full:
-        trees = SimpleNamespace(may_be_read=lambda user, path: False)
-
         def lookup(self, version: FileVersion, user: User) -> str:
             return "/cached"
 
