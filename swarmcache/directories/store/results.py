@@ -3,7 +3,7 @@
 A request for a file always compares it with its source. Two other ways lead to an old state:
 
 - The user has a copy, whose path a job may have kept, or which lies beside a file that a job
-  requests. So ``cp`` learns which results outdate a copy, and offers their replicas.
+  requests. So ``cp`` learns which results outdate a copy, and offers replicas.
 - ``--max-stale`` reuses a scan from before the ``cp``, perhaps that of another node. So a request
   accepts no scan that began before the latest result below its root (``ResultMarks.latest_below``).
 
@@ -12,6 +12,7 @@ Functions raise LocalError.
 
 from __future__ import annotations
 
+import os
 import stat
 import time
 from collections.abc import Sequence
@@ -20,18 +21,28 @@ from swarmcache.directories.logic.provenance import has_mtime
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.wire.local import ResultFile
+from swarmcache.engine.wire.local import Outdating, ResultFile
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.values.paths import parent_of
 
 
-def note_results(disk: Registry, user: User, results: Sequence[ResultFile]) -> set[bytes]:
-    """Record files that a user has just written. Returns the paths of those that outdate a copy."""
-    results = [result for result in results if _can_have_copy(disk, user, result.path)]
+def note_results(disk: Registry, user: User, results: Sequence[ResultFile]) -> Outdating:
+    """Record files that a user has just written, and tell which of them outdate a copy."""
+    valid = [item for item in enumerate(results) if _can_have_copy(disk, user, item[1].path)]
+    outdating = Outdating([], [])
     with disk.visiting(user, "look at the copies of results") as files:
-        directories = {parent_of(result.path) for result in results}
+        directories = {parent_of(result.path) for _, result in valid}
         disk.replicas.index.results.mark(user.uid, directories, time.time())
-        return {result.path for result in results if _outdates_copy(disk, files, result)}
+
+        for index, result in valid:
+            status = files.status(result.path)
+            if status is not None:
+                if not _is_earlier_file(files, status, result):
+                    continue
+                outdating.files.append(index)
+            if any(cached.shows(result.path) for cached in disk.covering(user, result.path)):
+                outdating.directories.append(index)
+    return outdating
 
 
 def _can_have_copy(disk: Registry, user: User, path: bytes) -> bool:
@@ -43,19 +54,12 @@ def _can_have_copy(disk: Registry, user: User, path: bytes) -> bool:
     return True
 
 
-def _outdates_copy(disk: Registry, files: UserFiles, result: ResultFile) -> bool:
-    """Whether the user has a copy of an earlier file there, or of a directory that lacks it.
-
-    Such a directory would otherwise get a new ``latest``, but not the small files that it names.
-    """
-    path = result.path
-    status = files.status(path)
-    if status is None:
-        return any(cached.shows(path) for cached in disk.covering(files.user, path))
+def _is_earlier_file(files: UserFiles, status: os.stat_result, result: ResultFile) -> bool:
+    """Whether what the user has at the path of a result shows another file than that result."""
     if stat.S_ISDIR(status.st_mode):
         return False
     if stat.S_ISLNK(status.st_mode):  # it may lead to the original, or to another disk's copy
-        return not (files.link_text(path) or b"").endswith(path)
+        return not (files.link_text(result.path) or b"").endswith(result.path)
 
     return (
         result.is_new

@@ -170,8 +170,8 @@ class WriteHandler:
         self, connection: LocalConnection, request: NoteResults, _: list[int]
     ) -> list[Outdating | End]:
         note = self._cache.trees.note_results
-        indexes = await self._context.on_all_disks(note, connection.user, request.files)
-        return [Outdating(indexes), End()]
+        outdating = await self._context.on_all_disks(note, connection.user, request.files)
+        return [*outdating, End()]
 
     async def add_replica(
         self, connection: LocalConnection, request: OfferReplica, fds: list[int]

@@ -189,6 +189,19 @@ def test_a_copy_of_a_directory_gains_the_small_files_that_a_marker_names(site, d
     assert (copy / (copy / "latest").read_text() / "config").read_bytes() == b"new"
 
 
+@both_forms
+@pytest.mark.parametrize("last_bytes", [1, LARGE])
+def test_a_copy_of_a_directory_gains_all_results_or_none(site, data, cp, last_bytes, recursive):
+    put(data, {"input": b"input"})
+    copy = Path(site.client.get(data, strict=True))
+
+    cp({"first": b"small", "last": bytes(last_bytes)}, data, recursive=recursive)
+
+    everything = {"input", "first", "last"}
+    assert set(os.listdir(copy)) == (everything if last_bytes == LARGE else {"input"})
+    assert set(os.listdir(site.client.get(data, strict=True, max_stale_s=HOUR_S))) == everything
+
+
 def test_a_held_file_lies_beside_no_replaced_copy(site, data, cp):
     put(data, OLD_PAIR)
     site.node.get(*(data / name for name in OLD_PAIR))

@@ -8,7 +8,7 @@ import pytest
 from swarmcache.directories.store.results import note_results
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index import result_marks
-from swarmcache.engine.wire.local import ResultFile
+from swarmcache.engine.wire.local import Outdating, ResultFile
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
 
 OTHER = User(ME.uid + 1, "other")
@@ -38,7 +38,7 @@ def cached(cache):
 def test_a_result_outdates_a_copy_unless_that_shows_it(cache, changes):
     outdating = note_results(cache.registry, ME, [result_like(cached(cache), **changes)])
 
-    assert outdating == ({b"/nfs/x"} if changes else set())
+    assert outdating == Outdating([0] if changes else [], [])
 
 
 @pytest.mark.parametrize(
@@ -50,11 +50,15 @@ def test_only_what_shows_another_file_is_outdated(cache, root, path, outdates):
     (root / "me/nfs/direct").symlink_to("/nfs/direct")
     (root / "me/nfs/alias").symlink_to("x")
 
-    assert bool(note_results(cache.registry, ME, [ResultFile(path, 1, 1, 1, True)])) == outdates
+    results = [ResultFile(each, 1, 1, 1, True) for each in (b"relative", path)]
+
+    assert note_results(cache.registry, ME, results).files == ([1] if outdates else [])
 
 
 def test_a_users_results_do_not_concern_others(cache):
-    assert not note_results(cache.registry, OTHER, [result_like(cached(cache), is_new=True)])
+    results = [result_like(cached(cache), is_new=True)]
+
+    assert note_results(cache.registry, OTHER, results) == Outdating([], [])
     assert cache.index.results.latest_below(ME.uid, b"/nfs") == -math.inf
 
 
