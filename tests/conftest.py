@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from itertools import chain, zip_longest
 from pathlib import Path
 
 import pytest
+from execnet import XSpec
 from hypothesis import find, settings, strategies
 
 from swarmcache.directories.workers import pool
@@ -45,6 +48,11 @@ no_cloud.isolate()
 LONG_FOLDERS = ("cluster", "simulation", "faults", "integration")
 # The first words of the modules that take minutes, mostly in a guest or in Slurm's jobs.
 LONGEST = ("test_nfs", "test_run", "test_swarm", "test_systemd")
+# The shell is process 1, and reaps the orphans.
+IN_PID_NAMESPACE = (
+    *("unshare", "--pid", "--fork", "--kill-child", "--mount-proc"),
+    *("sh", "-c", '"$@"; exit', "sh"),
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -66,6 +74,19 @@ def pytest_configure(config: pytest.Config) -> None:
         directory = tempfile.TemporaryDirectory(prefix="pytest-", ignore_cleanup_errors=True)
         config.add_cleanup(directory.cleanup)
         config.option.basetemp = directory.name
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(specs: Sequence[XSpec]) -> None:
+    """Give each worker a PID namespace of its own, if this user may.
+
+    Root's daemons read the mappings of all processes that they see. The guest of another worker has
+    tens of thousands, so that an ``ls`` beside it would take many seconds.
+    """
+    probe = [*IN_PID_NAMESPACE, "true"]
+    if shutil.which(probe[0]) and not subprocess.call(probe, stderr=subprocess.DEVNULL):
+        for spec in specs:
+            spec.python = shlex.join([*IN_PID_NAMESPACE, sys.executable])
 
 
 @pytest.hookimpl(wrapper=True)
