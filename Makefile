@@ -181,16 +181,17 @@ bench-packages: box-packages
 
 # Three stamp files, each of which includes the one before: the product, the dev extra, the cluster
 # extra. Each takes one run of pip. Most modules of the extras are never imported, so pip does not
-# compile them. Even an editable installation has a copy of bin/swarmcache.
-.venv/.product: pyproject.toml constraints.txt bin/swarmcache | .venv/.pip
+# compile them. Even an editable installation has a copy of bin/swarmcache, and of the version.
+INSTALLED_FROM = pyproject.toml constraints.txt bin/swarmcache swarmcache/system/version.py
+.venv/.product: $(INSTALLED_FROM) | .venv/.pip
 	$(PIP_INSTALL) --editable .
 	touch $@
 
-.venv/.ready: pyproject.toml constraints.txt bin/swarmcache | .venv/.pip
+.venv/.ready: $(INSTALLED_FROM) | .venv/.pip
 	$(PIP_INSTALL) --no-compile --editable '.[dev]'
 	touch .venv/.product $@
 
-.venv/.cluster: pyproject.toml constraints.txt bin/swarmcache | .venv/.pip
+.venv/.cluster: $(INSTALLED_FROM) | .venv/.pip
 	$(PIP_INSTALL) --no-compile --editable '.[dev,cluster]'
 	touch .venv/.product .venv/.ready $@
 
