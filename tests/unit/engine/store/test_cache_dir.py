@@ -1010,7 +1010,8 @@ def test_the_account_covers_a_disk_without_preallocation(root: Path) -> None:
         sys.path.insert(0, sys.argv[1])
         from tests.support.disk_helpers import *
         cache = open_cache(Path(sys.argv[2]))
-        size = 20 << 20 if cache.status().free_bytes > 49 << 20 else 14 << 20
+        free = cache.status().free_bytes
+        size = 20 << 20 if free > 49 << 20 else 14 << 20
         files = [a_file(size, b"/nfs/%d" % i, i) for i in range(3)]
         first = cache.downloads.begin(files[0][0], 1 << 20)
         assert os.fstat(first.file.fd).st_blocks == 0
@@ -1019,8 +1020,9 @@ def test_the_account_covers_a_disk_without_preallocation(root: Path) -> None:
             try:
                 cache.downloads.begin(files[2][0], 1 << 20)
             except NoSpace as error:
-                assert "the disk leaves" in str(error)
-                assert "free, less 8.0 MiB of headroom" in str(error)
+                assert error.refusal.limit == "the disk"
+                headroom = 8 << 20
+                assert error.refusal.room_bytes <= free - 2 * size - headroom < size
             else:
                 raise AssertionError("overbooked")
             if attempt == 0:
