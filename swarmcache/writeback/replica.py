@@ -126,17 +126,14 @@ def offer_published(run: Run, written: Written) -> None:
     outcome = written.outcome
     with ExitStack() as stack:
         try:
-            source_fd = open_source(outcome.source, real=True).fd  # its real path is not needed
-            stack.callback(_close, source_fd)
-            if _has_changed(source_fd, written.source_status):
-                raise CopyFailed(_CHANGED)
+            source_fd = _reopen_source(stack, written)
             file_fd = _reopen(stack, written)
         except (SourceUnreadable, CopyFailed) as error:
             outcome.not_registered = str(error)
         except OSError as error:
             outcome.not_registered = f"cannot open the copy again: {reason_of(error)}"
         else:
-            offer(run, written, file_fd, source_fd)
+            offer(run, written, file_fd, file_fd if source_fd is None else source_fd)
     written.is_offered = True
 
 
@@ -161,6 +158,24 @@ def _close(fd: int) -> None:
 def _has_changed(fd: int, status: os.stat_result) -> bool:
     found = os.fstat(fd)
     return (found.st_size, found.st_mtime_ns) != (status.st_size, status.st_mtime_ns)
+
+
+def _reopen_source(stack: ExitStack, written: Written) -> int | None:
+    """Open the source of a copy. Raises SourceUnreadable, CopyFailed, OSError.
+
+    Returns None for a tiny file whose source has changed or gone. The daemon then reads the copy,
+    which is cheap, and better than leaving the user an earlier version.
+    """
+    try:
+        fd = open_source(written.outcome.source, real=True).fd  # its real path is not needed
+        stack.callback(_close, fd)
+        if _has_changed(fd, written.source_status):
+            raise CopyFailed(_CHANGED)
+    except (SourceUnreadable, CopyFailed, OSError):
+        if not written.is_tiny:
+            raise
+        return None
+    return fd
 
 
 def _reopen(stack: ExitStack, written: Written) -> int:

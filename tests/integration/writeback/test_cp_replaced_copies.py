@@ -11,6 +11,7 @@ from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.writeback import file as file_copy
 from swarmcache.writeback.copy import copy_files
+from swarmcache.writeback.reports import Reports
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow
@@ -200,6 +201,27 @@ def test_a_copy_of_a_directory_gains_all_results_or_none(site, data, cp, last_by
     everything = {"input", "first", "last"}
     assert set(os.listdir(copy)) == (everything if last_bytes == LARGE else {"input"})
     assert set(os.listdir(site.client.get(data, strict=True, max_stale_s=HOUR_S))) == everything
+
+
+@both_forms
+@pytest.mark.parametrize("is_saved_again", [False, True])
+def test_a_copy_is_replaced_although_the_source_has_gone(
+    site, data, cp, tmp_path, monkeypatch, is_saved_again, recursive
+):
+    def report_late(*arguments):
+        (tmp_path / "x").unlink()
+        if is_saved_again:
+            put(tmp_path, {"x": b"newest"})
+        return report(*arguments)
+
+    report = Reports.report
+    monkeypatch.setattr(Reports, "report", report_late)
+    put(data, {"x": b"old"})
+    copy = Path(site.client.get(data / "x", strict=True))
+
+    cp({"x": b"newer"}, data, recursive=recursive)
+
+    assert copy.read_bytes() == b"newer"
 
 
 def test_a_held_file_lies_beside_no_replaced_copy(site, data, cp):
