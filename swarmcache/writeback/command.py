@@ -56,7 +56,7 @@ def cp(
 
     Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
     and renamed into place, with the mode and modification time of SRC. A file is also cached on
-    this node, without a second transfer, if it is above 256 KiB, or if it replaces a copy that you
+    this node, without a second transfer, if it is above 256 KiB, or if it changes a copy that you
     have there. If the daemon or tracker is unavailable, the file is still copied, with a notice.
 
     With -r, the data is first written under hidden names. Each new directory then appears at once

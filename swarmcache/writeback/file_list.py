@@ -23,7 +23,7 @@ from swarmcache.writeback.link_targets import (
 )
 from swarmcache.writeback.pipeline import OrderedWrites, Position, Step
 from swarmcache.writeback.replica import Written, offer_tiny
-from swarmcache.writeback.reports import Reports
+from swarmcache.writeback.reports import report
 from swarmcache.writeback.session import CopyOutcome, Run
 from swarmcache.writeback.target import TAKEN, real_place
 from swarmcache.writeback.updates import is_up_to_date, notes_on_skip, status_of
@@ -40,7 +40,6 @@ class ListCopy:
         self._pairs = pairs
         self._destination = destination
 
-        self._reports = Reports(run)
         self._untold: deque[tuple[bytes, Written]] = deque()  # for the daemon, with real paths
         self._reported_count = 0
         self._unreported: dict[int, FileCopy] = {}  # those that have begun, by index
@@ -64,7 +63,8 @@ class ListCopy:
     def _tell_daemon(self) -> None:
         """Report all files that are in place by now in one request, and offer the wanted ones."""
         results = dict(self._untold.popleft() for _ in range(len(self._untold)))
-        offer_tiny(self._run, self._reports.report(results))
+        report(self._run, results)
+        offer_tiny(self._run, results.values())
 
     def _copy_file(self, pair: tuple[bytes, bytes], position: Position) -> CopyOutcome:
         source, target = pair

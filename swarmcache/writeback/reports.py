@@ -1,8 +1,9 @@
 """Tells the daemon which files ``cp`` has written, so that no request gets a replaced one.
 
 Its answer says which results outdate one of the user's copies, and so must be cached. A copy of a
-directory gains all results of a command, or none. It would otherwise show a new ``latest``, or the
-weights of a checkpoint, without the small files that belong to them.
+directory gains the small new files too. It would otherwise show a new ``latest``, or the weights of
+a checkpoint, without the small files that belong to them. Only a tree that would not change such a
+copy otherwise stays out of it, as a whole: it may have thousands of files.
 
 ``directories/store/results.py`` is the other side.
 """
@@ -26,63 +27,49 @@ NOT_REPORTED = "the daemon has not noted it, so --max-stale may still give an ea
 _NUMBERS_BYTES = 78  # of one file in a request, with the punctuation
 
 
-class Reports:
-    """The reports of one command, for one thread."""
+def report(run: Run, results: Mapping[bytes, Written], *, is_tree: bool = False) -> None:
+    """Report published files, given by their real paths. Record a failure in their outcomes.
 
-    def __init__(self, run: Run) -> None:
-        self._run = run
-        self._lacking: list[Written] = []  # in copies of directories, while those gain no result
-        self._has_directory_gained = False
+    Those that outdate a copy become ``is_to_be_cached``. ``is_tree``: they are all of a ``cp -r``.
+    """
+    if run.fault:
+        return
 
-    def report(self, results: Mapping[bytes, Written]) -> list[Written]:
-        """Report published files, given by their real paths. Record a failure in their outcomes.
+    replacing, lacking = _outdating(run, results)
+    if run.register:
+        _have_cached(replacing)
+        if not is_tree or any(file.is_to_be_cached for file in lacking):
+            _have_cached(lacking)
 
-        Returns the files that have become ``is_to_be_cached``, also those of earlier reports.
-        """
-        if self._run.fault:
-            return []
 
-        replacing, lacking = self._outdating(results)
-        wanted = self._want(replacing)
-        self._lacking += lacking
-        self._has_directory_gained |= any(file.is_to_be_cached for file in lacking)
-        if self._has_directory_gained:
-            wanted += self._want(self._lacking)
-            self._lacking = []
-        return wanted
-
-    def _want(self, files: list[Written]) -> list[Written]:
-        """Make files ``is_to_be_cached``, and return those that were not. No empty file can be."""
-        if not self._run.register:
-            return []
-
-        wanted = [file for file in files if file.status.st_size and not file.is_to_be_cached]
-        for file in wanted:
+def _have_cached(files: list[Written]) -> None:
+    for file in files:
+        if file.status.st_size:  # an empty file has no replica
             file.is_to_be_cached = True
-        return wanted
 
-    def _outdating(self, results: Mapping[bytes, Written]) -> tuple[list[Written], list[Written]]:
-        """The results that replace a copy of a file, and those that a copy of a directory lacks."""
-        copied = {path: file for path, file in results.items() if file.digest is not None}
-        replacing: set[bytes] = set()
-        lacking: set[bytes] = set()
-        try:
-            for batch in _in_batches([_described(*item) for item in copied.items()]):
-                request = encode_request(NoteResults(batch))
-                for answer in send(self._run, request, decode_result_answer):
-                    replacing |= _paths_at(answer.files, batch)
-                    lacking |= _paths_at(answer.directories, batch)
-        except (DaemonUnavailable, DaemonRefused, BadMessage) as error:
-            if isinstance(error, DaemonRefused):  # as on a full disk, where an offer can make room
-                replacing = set(copied)
-            for file in copied.values():
-                if file.is_new and not file.outcome.unsupervised:  # that has told of the daemon
-                    file.outcome.note(f"{NOT_REPORTED}: {error}")
 
-        return (
-            [file for path, file in copied.items() if path in replacing],
-            [file for path, file in copied.items() if path in lacking],
-        )
+def _outdating(run: Run, results: Mapping[bytes, Written]) -> tuple[list[Written], list[Written]]:
+    """The results that replace a copy of a file, and those that a copy of a directory lacks."""
+    copied = {path: file for path, file in results.items() if file.digest is not None}
+    replacing: set[bytes] = set()
+    lacking: set[bytes] = set()
+    try:
+        for batch in _in_batches([_described(*item) for item in copied.items()]):
+            request = encode_request(NoteResults(batch))
+            for answer in send(run, request, decode_result_answer):
+                replacing |= _paths_at(answer.files, batch)
+                lacking |= _paths_at(answer.directories, batch)
+    except (DaemonUnavailable, DaemonRefused, BadMessage) as error:
+        if isinstance(error, DaemonRefused):  # as on a full disk, where an offer can make room
+            replacing = set(copied)
+        for file in copied.values():
+            if file.is_new and not file.outcome.unsupervised:  # that has told of the daemon
+                file.outcome.note(f"{NOT_REPORTED}: {error}")
+
+    return (
+        [file for path, file in copied.items() if path in replacing],
+        [file for path, file in copied.items() if path in lacking],
+    )
 
 
 def _described(path: bytes, file: Written) -> ResultFile:

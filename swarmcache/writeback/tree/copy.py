@@ -15,7 +15,7 @@ from swarmcache.writeback.deferred_signals import deferred_signals
 from swarmcache.writeback.logic.copy_passes import Fate, Passes
 from swarmcache.writeback.logic.late_entries import Change
 from swarmcache.writeback.replica import Written, offer_published, offer_tiny
-from swarmcache.writeback.reports import Reports
+from swarmcache.writeback.reports import report
 from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run
 from swarmcache.writeback.source_changes import change_of, outwait_pause, wait_for_writers
 from swarmcache.writeback.tree.changes import (
@@ -105,7 +105,7 @@ class TreeCopy:
 
         published = list(self._published.values())
         self._unregistered = deque(published)
-        Reports(run).report(self._published)
+        report(run, self._published, is_tree=True)
         yield from self._left_out()
         if self._staging.notes:
             yield CopyOutcome(ledger.pairs[0][0], ledger.destination, notes=self._staging.notes)

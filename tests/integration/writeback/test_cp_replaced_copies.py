@@ -10,8 +10,8 @@ from swarmcache.api import Client
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.writeback import file as file_copy
+from swarmcache.writeback import reports
 from swarmcache.writeback.copy import copy_files
-from swarmcache.writeback.reports import Reports
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow
@@ -192,14 +192,17 @@ def test_a_copy_of_a_directory_gains_the_small_files_that_a_marker_names(site, d
 
 @both_forms
 @pytest.mark.parametrize("last_bytes", [1, LARGE])
-def test_a_copy_of_a_directory_gains_all_results_or_none(site, data, cp, last_bytes, recursive):
+def test_a_copy_of_a_directory_gains_all_results_but_a_tree_of_small_ones(
+    site, data, cp, last_bytes, recursive
+):
     put(data, {"input": b"input"})
     copy = Path(site.client.get(data, strict=True))
 
     cp({"first": b"small", "last": bytes(last_bytes)}, data, recursive=recursive)
 
     everything = {"input", "first", "last"}
-    assert set(os.listdir(copy)) == (everything if last_bytes == LARGE else {"input"})
+    is_small_tree = recursive and last_bytes != LARGE
+    assert set(os.listdir(copy)) == ({"input"} if is_small_tree else everything)
     assert set(os.listdir(site.client.get(data, strict=True, max_stale_s=HOUR_S))) == everything
 
 
@@ -212,10 +215,10 @@ def test_a_copy_is_replaced_although_the_source_has_gone(
         (tmp_path / "x").unlink()
         if is_saved_again:
             put(tmp_path, {"x": b"newest"})
-        return report(*arguments)
+        return send(*arguments)
 
-    report = Reports.report
-    monkeypatch.setattr(Reports, "report", report_late)
+    send = reports.send
+    monkeypatch.setattr(reports, "send", report_late)
     put(data, {"x": b"old"})
     copy = Path(site.client.get(data / "x", strict=True))
 

@@ -69,7 +69,7 @@ def test_all_but_skipped_files_are_reported_in_requests_that_fit(monkeypatch, pa
     requests = []
     monkeypatch.setattr(reports, "send", lambda _, request, __: requests.append(request) or [])
 
-    reports.Reports(RUN).report(results | {b"/skipped": written(digest=None)})
+    reports.report(RUN, results | {b"/skipped": written(digest=None)})
 
     assert [file.path for request in requests for file in decode_request(request).files] == list(
         results
@@ -83,23 +83,21 @@ def test_the_results_that_outdate_a_copy_are_to_be_cached(monkeypatch, register)
     results |= {b"/replacing": written(), b"/empty": written(status(0))}
     monkeypatch.setattr(reports, "send", lambda *_: [Outdating([1, 2], [])])
 
-    reports.Reports(SimpleNamespace(fault="", register=register)).report(results)
+    reports.report(SimpleNamespace(fault="", register=register), results)
 
     assert [file.is_to_be_cached for file in results.values()] == [False, False, register, False]
 
 
-@pytest.mark.parametrize("cause", ["large", "replacing"])
-def test_a_copy_of_a_directory_gains_all_results_once_it_gains_one(monkeypatch, cause):
-    early, outside, gained, late = (written() for _ in range(4))
-    outside.is_to_be_cached, gained.is_to_be_cached = True, cause == "large"
-    replacing = [0] if cause == "replacing" else []
-    answers = iter([Outdating([], [0]), Outdating(replacing, [0]), Outdating([], [0])])
-    monkeypatch.setattr(reports, "send", lambda *_: [next(answers)])
-    report = reports.Reports(RUN).report
+@pytest.mark.parametrize("cause", [None, "large", "replacing", "named"])
+def test_a_copy_of_a_directory_gains_all_of_a_tree_or_none(monkeypatch, cause):
+    small, other, outside = written(), written(), written()
+    outside.is_to_be_cached, other.is_to_be_cached = True, cause == "large"
+    answer = Outdating([1] if cause == "replacing" else [], [0, 1])
+    monkeypatch.setattr(reports, "send", lambda *_: [answer])
 
-    assert report({b"/early": early, b"/outside": outside}) == []
-    assert report({b"/gained": gained}) == [gained] * len(replacing) + [early]
-    assert report({b"/late": late}) == [late]
+    reports.report(RUN, {b"/a": small, b"/b": other, b"/c": outside}, is_tree=cause != "named")
+
+    assert small.is_to_be_cached == other.is_to_be_cached == bool(cause)
 
 
 @pytest.mark.parametrize("error", [DaemonRefused, DaemonUnavailable])
@@ -110,7 +108,7 @@ def test_a_failed_report_is_noted_and_a_refused_one_has_all_results_offered(monk
     results = {b"/new": written(), b"/identical": written(is_new=False)}
     monkeypatch.setattr(reports, "send", fail)
 
-    reports.Reports(RUN).report(results)
+    reports.report(RUN, results)
 
     notes = [file.outcome.notes for file in results.values()]
     assert notes == [[f"{reports.NOT_REPORTED}: why"], []]
