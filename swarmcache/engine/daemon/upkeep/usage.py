@@ -68,7 +68,7 @@ class UsageMeter:
 
     def invalidate(self) -> None:
         """Make a measurement due, after a command has removed many copies."""
-        self._sum.pacing.invalidate()
+        self._sum.invalidate()
 
     async def watch(self) -> None:
         """Measure after each change, and now and then without one."""
@@ -129,6 +129,13 @@ class _Repeated:
         self._measure = measure
         self._running: asyncio.Task[None] | None = None
         self._began_s = 0.0
+        self._is_wanted = False
+
+    def invalidate(self) -> None:
+        """Make a measurement due. One that is running may have missed the change, so it repeats."""
+        self.pacing.invalidate()
+        if self._running is not None:
+            self._began_s, self._is_wanted = now_s(), True
 
     async def request(self, duration_max_s: float) -> None:
         """Measure if the pacing allows it. Wait until the measurement has taken this long."""
@@ -150,20 +157,27 @@ class _Repeated:
 
     def _begin(self) -> None:
         if self._running is None:
-            self._began_s = now_s()
+            self._began_s, self._is_wanted = now_s(), True
             self._running = self._context.spawn(self._run())
 
     async def _run(self) -> None:
         try:
+            while self._is_wanted:
+                self._is_wanted = False
+                await self._run_once()
+        finally:
+            self._running = None
+
+    async def _run_once(self) -> None:
+        began_s = now_s()
+        try:
             state = await self._state()
             cost_s = await self._measure()
             self.pacing.measured(state, cost_s, now_s())
-            self.pacing.renewed(self._began_s)
+            self.pacing.renewed(began_s)
         except LocalError as error:
             log.error("cannot measure the cache: %s", error)
-            self.pacing.measured(None, now_s() - self._began_s, now_s())
-        finally:
-            self._running = None
+            self.pacing.measured(None, now_s() - began_s, now_s())
 
     async def _state(self) -> Hashable:
         context = self._context

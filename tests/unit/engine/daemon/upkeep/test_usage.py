@@ -67,6 +67,34 @@ async def test_no_request_waits_for_a_measurement_that_hangs(cache, monkeypatch)
     assert (meter.latest, calls) == (MEASURED, [True])
 
 
+async def test_a_measurement_that_a_removal_has_overtaken_is_not_its_result(cache, monkeypatch):
+    begun, removed = asyncio.Event(), asyncio.Event()
+    monkeypatch.setattr(usage, "measure_usage", lambda *_: UsageByUser(cache.usage))
+    monkeypatch.setattr(usage, "REQUEST_WAIT_MAX_S", 60)
+    cache.usage = MEASURED
+
+    async def call(function):
+        result = function()
+        if isinstance(result, tuple):  # the sum
+            begun.set()
+            await removed.wait()
+        return result
+
+    async with asyncio.TaskGroup() as tasks:
+        meter = meter_of(cache, tasks, call)
+        tasks.create_task(meter.current())
+        await begun.wait()
+
+        cache.usage = UsageByUser()
+        meter.invalidate()
+        after_removal = tasks.create_task(meter.current())
+        for _ in range(50):
+            await asyncio.sleep(0)
+        removed.set()
+
+    assert after_removal.result() == UsageByUser()
+
+
 @asynccontextmanager
 async def watching(cache):
     """A meter that works without threads or pauses."""
