@@ -57,15 +57,15 @@ def test_the_protocol_is_registered():
     assert entry.load() is SwarmcacheFileSystem is fsspec.get_filesystem_class("swarmcache")
 
 
-def test_a_written_file_is_a_hit_also_after_pickling(node, fs, tmp_path):
-    url = f"swarmcache://{tmp_path}/result"
+def test_a_large_written_file_is_a_hit_also_after_pickling(node, fs, tmp_path):
+    url, text = f"swarmcache://{tmp_path}/result", "one\ntwo\n" * 40_000  # above 256 KiB
     with fs.open(url, "w") as file:
-        file.write("one\ntwo\n")
+        file.write(text)
     read_bytes = node.status()["node"]["read_bytes"]
 
     with pickle.loads(pickle.dumps(fs)).open(url) as file:
         assert file.name.startswith(str(node.cache_dir))
-        assert file.read() == b"one\ntwo\n" == (tmp_path / "result").read_bytes()
+        assert file.read() == text.encode() == (tmp_path / "result").read_bytes()
     assert node.status()["node"]["read_bytes"] == read_bytes
 
 
