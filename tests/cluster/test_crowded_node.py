@@ -80,6 +80,9 @@ def test_the_head_names_the_cause_and_frees_what_may_be_freed(tmp_path, reason):
         job.wait_for_stderr("filled", PATIENCE_S)
 
         wait_until(lambda: head.blames(reason), PATIENCE_S, f"Ann's {reason} in the status")
+        if reason == "unfinished":
+            # The reads in flight must end while ``forget`` waits, which it does for only 5 s.
+            box.fs.shape(up_mbit=6, down_mbit=None)
         done = head.run("forget", "--node=node2", f"--user={ANN}", "--force")
 
         assert (used_bytes(node) - before_bytes < SIZE_BYTES // 2) == may_be_freed, done.stderr
