@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarmcache.chunks import CLOCKS_APART_NS_MAX, TIME_STEP_NS_MAX
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.wire.local import LINE_MAX_BYTES, Outdating, decode_request
 from swarmcache.errors import DaemonRefused, DaemonUnavailable
@@ -36,6 +37,8 @@ def written(found=None, digest=b"digest", *, is_new=True):
         (status(0, ctime_ns=LONG_AGO_NS), NOW_NS, False),
         (status(ctime_ns=LONG_AGO_NS), None, False),  # an identical file that was written long ago
         (status(1, NOW_NS, NOW_NS), NOW_NS + SECOND_NS, False),  # a fresh source, as on Lustre
+        (status(1, NOW_NS, NOW_NS), NOW_NS + TIME_STEP_NS_MAX + CLOCKS_APART_NS_MAX, False),
+        (status(ctime_ns=LONG_AGO_NS + 1), NOW_NS, False),  # the server's clock is behind
     ],
 )
 def test_a_result_is_cached_if_it_is_large_or_has_no_real_ctime(found, begun_ns, expected):
@@ -88,6 +91,24 @@ def test_the_results_that_outdate_a_copy_are_to_be_cached(monkeypatch, register)
     assert [file.is_to_be_cached for file in results.values()] == [False, False, register, False]
 
 
+def test_the_answers_of_all_disks_count(monkeypatch):
+    results = {b"/%d" % number: written() for number in range(5)}
+    monkeypatch.setattr(reports, "send", lambda *_: [Outdating([0], [1]), Outdating([2], [3])])
+
+    reports.report(RUN, results)
+
+    assert [file.is_to_be_cached for file in results.values()] == [True] * 4 + [False]
+
+
+def test_a_daemon_that_has_failed_is_not_asked_again(monkeypatch):
+    requests = []
+    monkeypatch.setattr(reports, "send", lambda *arguments: requests.append(arguments) or [])
+
+    reports.report(SimpleNamespace(fault="it hangs", register=True), {b"/new": written()})
+
+    assert requests == []
+
+
 @pytest.mark.parametrize("cause", [None, "large", "replacing", "named"])
 def test_a_copy_of_a_directory_gains_all_of_a_tree_or_none(monkeypatch, cause):
     small, other, outside = written(), written(), written()
@@ -105,11 +126,12 @@ def test_a_failed_report_is_noted_and_a_refused_one_has_all_results_offered(monk
     def fail(*_):
         raise error("why")
 
-    results = {b"/new": written(), b"/identical": written(is_new=False)}
+    results = {b"/identical": written(is_new=False), b"/new": written(), b"/told": written()}
+    results[b"/told"].outcome.unsupervised = "no daemon"
     monkeypatch.setattr(reports, "send", fail)
 
     reports.report(RUN, results)
 
     notes = [file.outcome.notes for file in results.values()]
-    assert notes == [[f"{reports.NOT_REPORTED}: why"], []]
+    assert notes == [[], [f"{reports.NOT_REPORTED}: why"], []]
     assert {file.is_to_be_cached for file in results.values()} == {error is DaemonRefused}

@@ -55,6 +55,15 @@ def test_only_what_shows_another_file_is_outdated(cache, root, path, outdates):
     assert note_results(cache.registry, ME, results).files == ([1] if outdates else [])
 
 
+def test_each_result_of_a_report_is_marked_and_examined(cache):
+    version = cached(cache)
+    elsewhere = ResultFile(b"/other/x", 1, 1, 1, True)
+    results = [result_like(version), elsewhere, result_like(version, is_new=True)]
+
+    assert note_results(cache.registry, ME, results).files == [2]
+    assert cache.index.results.latest_below(ME.uid, b"/other") > 0
+
+
 def test_a_users_results_do_not_concern_others(cache):
     results = [result_like(cached(cache), is_new=True)]
 
