@@ -10,9 +10,9 @@ copy otherwise stays out of it, as a whole: it may have thousands of files.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
-from swarmcache.engine.client.cache_client import BATCH_MAX_BYTES
+from swarmcache.engine.client.cache_client import batches_of_paths
 from swarmcache.engine.wire.local import (
     NoteResults,
     ResultFile,
@@ -51,11 +51,14 @@ def _have_cached(files: list[Written]) -> None:
 def _outdating(run: Run, results: Mapping[bytes, Written]) -> tuple[list[Written], list[Written]]:
     """The results that replace a copy of a file, and those that a copy of a directory lacks."""
     copied = {path: file for path, file in results.items() if file.digest is not None}
+    if not copied:
+        return [], []
+
     replacing: set[bytes] = set()
     lacking: set[bytes] = set()
     try:
-        for batch in _in_batches([_described(*item) for item in copied.items()]):
-            request = encode_request(NoteResults(batch))
+        for batch in batches_of_paths(copied, _NUMBERS_BYTES):
+            request = encode_request(NoteResults([_described(it, copied[it]) for it in batch]))
             for answer in send(run, request, decode_result_answer):
                 replacing |= _paths_at(answer.files, batch)
                 lacking |= _paths_at(answer.directories, batch)
@@ -77,24 +80,9 @@ def _described(path: bytes, file: Written) -> ResultFile:
     return ResultFile(path, status.st_size, status.st_mtime_ns, status.st_ctime_ns, file.is_new)
 
 
-def _paths_at(indexes: list[int], batch: list[ResultFile]) -> set[bytes]:
+def _paths_at(indexes: list[int], batch: list[bytes]) -> set[bytes]:
     """Raises BadMessage."""
     try:
-        return {batch[index].path for index in indexes}
+        return {batch[index] for index in indexes}
     except IndexError:
         raise BadMessage("the daemon's reply names a result that was not reported") from None
-
-
-def _in_batches(files: list[ResultFile]) -> Iterator[list[ResultFile]]:
-    """Split files into lists that fit into one request."""
-    batch: list[ResultFile] = []
-    batch_bytes = 0
-    for file in files:
-        file_bytes = len(file.path) + _NUMBERS_BYTES
-        if batch and batch_bytes + file_bytes > BATCH_MAX_BYTES:
-            yield batch
-            batch, batch_bytes = [], 0
-        batch.append(file)
-        batch_bytes += file_bytes
-    if batch:
-        yield batch

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from swarmcache.engine.client.local_socket import SILENCE_MAX_S, Connections
@@ -104,15 +104,20 @@ def shortage_of(connections: Connections, missing_bytes: int, cached_bytes: int)
     return "".join(answer.shortage for answer in answers if isinstance(answer, Space))
 
 
-def batches_of_paths(paths: Sequence[bytes]) -> Iterator[list[bytes]]:
-    """Split paths into lists that fit into one request. No paths give one empty list."""
+def batches_of_paths(
+    paths: Iterable[bytes], extra_bytes: int = PATH_EXTRA_BYTES
+) -> Iterator[list[bytes]]:
+    """Split paths into lists that fit into one request. No paths give one empty list.
+
+    ``extra_bytes``: what the request has for each path, besides the path.
+    """
     batch: list[bytes] = []
     size_bytes = 0
     for path in paths:
-        size_bytes += len(path) + PATH_EXTRA_BYTES
+        size_bytes += len(path) + extra_bytes
         if batch and size_bytes > BATCH_MAX_BYTES:
             yield batch
-            batch, size_bytes = [], len(path) + PATH_EXTRA_BYTES
+            batch, size_bytes = [], len(path) + extra_bytes
         batch.append(path)
     yield batch
 

@@ -100,6 +100,15 @@ def test_the_answers_of_all_disks_count(monkeypatch):
     assert [file.is_to_be_cached for file in results.values()] == [True] * 4 + [False]
 
 
+def test_a_copy_that_has_skipped_all_files_sends_no_report(monkeypatch):
+    requests = []
+    monkeypatch.setattr(reports, "send", lambda *arguments: requests.append(arguments) or [])
+
+    reports.report(RUN, {b"/skipped": written(digest=None)})
+
+    assert requests == []
+
+
 def test_a_daemon_that_has_failed_is_not_asked_again(monkeypatch):
     requests = []
     monkeypatch.setattr(reports, "send", lambda *arguments: requests.append(arguments) or [])
