@@ -448,7 +448,7 @@ BUGS = (
     PlantedBug(
         "a replica from cp is not announced",
         "engine.logic.node.disk_events:DiskEvents._handle_added",
-        "self._session.send(control.Replicas(version_ids), effects)",
+        "self._session.send(control.Replicas([version_id]), effects)",
         "pass",
     ),
     PlantedBug(

@@ -28,10 +28,10 @@ from swarmcache.engine.logic.node.events import (
     ManifestLoaded,
     PublishFailed,
     RefuseReplica,
+    ReplicaAdded,
     ReplicaDropped,
     ReplicaNotAdded,
     ReplicaOffered,
-    ReplicasAdded,
     ReplicasLost,
     RequestGone,
     ReserveSpace,
@@ -204,7 +204,7 @@ class DiskWork:
         self._settle(node, version_id, FilePublished(version_id))
 
     def _settle(
-        self, node: Node, version_id: VersionId, event: FilePublished | ReplicasAdded
+        self, node: Node, version_id: VersionId, event: FilePublished | ReplicaAdded
     ) -> None:
         """Notify the state machine of a published replica, and start its fsync."""
         incarnation, replica = node.incarnation, node.disk.replicas[version_id]
@@ -255,7 +255,7 @@ class DiskWork:
             self._runtime.soon(node, ReplicaNotAdded(version_id, str(error)), version_id=version_id)
             return
         node.pending_io[version_id] -= 1
-        self._settle(node, version_id, ReplicasAdded([version_id]))
+        self._settle(node, version_id, ReplicaAdded(version_id))
 
     def _store(self, node: Node, version: FileVersion) -> None:
         """Publish a whole file in place of any partial one, evicting for it. Raises NoSpace."""

@@ -78,8 +78,8 @@ class DiskEvents:
                 self._downloads.packs_unpacked(event, now_s, effects)
             case ev.ReplicaOffered():
                 self._handle_offered(event, effects)
-            case ev.ReplicasAdded():
-                self._handle_added(event.version_ids, now_s, effects)
+            case ev.ReplicaAdded():
+                self._handle_added(event.version_id, now_s, effects)
             case ev.ReplicaNotAdded():
                 self._downloads.end_io(event.version_id, effects)
             case ev.ManifestLoaded():
@@ -178,10 +178,7 @@ class DiskEvents:
             self._downloads.pending_io.begin(version_id)
             effects.append(ev.AddReplica(event.request, version_id))
 
-    def _handle_added(
-        self, version_ids: list[VersionId], now_s: float, effects: list[NodeEffect]
-    ) -> None:
-        self._session.send(control.Replicas(version_ids), effects)
-        for version_id in version_ids:
-            self._downloads.answer_blocked(version_id, now_s, effects)
-            self._downloads.end_io(version_id, effects)
+    def _handle_added(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
+        self._session.send(control.Replicas([version_id]), effects)
+        self._downloads.answer_blocked(version_id, now_s, effects)
+        self._downloads.end_io(version_id, effects)

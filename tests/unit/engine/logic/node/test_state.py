@@ -41,10 +41,10 @@ from swarmcache.engine.logic.node.events import (
     RangeReadFailed,
     ReadRange,
     RefuseReplica,
+    ReplicaAdded,
     ReplicaDropped,
     ReplicaNotAdded,
     ReplicaOffered,
-    ReplicasAdded,
     ReplicasLost,
     ReplicasRecovered,
     RequestGone,
@@ -536,7 +536,7 @@ def test_an_added_replica_serves_requests_that_came_in_the_meantime() -> None:
     assert bench.apply(ReplicaOffered(1, file.version_id)) == [AddReplica(1, file.version_id)]
 
     assert of(ReserveSpace, bench.apply(FileWanted(2, file, "nfs", "ada", CHUNK_BYTES))) == []
-    effects = bench.apply(ReplicasAdded([file.version_id]))
+    effects = bench.apply(ReplicaAdded(file.version_id))
 
     assert sent(Replicas, effects) == [Replicas([file.version_id])]
     assert of(AnswerCached, effects) == [AnswerCached(2, file.version_id)]
@@ -551,7 +551,7 @@ def test_a_partner_introduced_while_a_replica_is_added_is_greeted_and_released()
     bench.meet(HIGHER, file)
     bench.from_peer(HIGHER, Have(file.version_id, [], b"", complete=True))
 
-    assert LoadManifest(file.version_id) in bench.apply(ReplicasAdded([file.version_id]))
+    assert LoadManifest(file.version_id) in bench.apply(ReplicaAdded(file.version_id))
     digests = tuple(digest(chunk) for chunk in range(3))
     effects = bench.apply(ManifestLoaded(file.version_id, digests, CHUNK_BYTES))
     (have,) = (effect.message for effect in of(SendToPeer, effects))
