@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from swarmcache.directories.records.record import Record
 from swarmcache.directories.store.eviction import DirectoryEviction, Summary
-from swarmcache.directories.store.extraction import has_additions, outdate_extractions
+from swarmcache.directories.store.extraction_checks import has_additions, outdate_extractions
 from swarmcache.directories.store.protection import ProcessScans
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import Reason, Stays, Waiver, no_waiver

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import origin_with_identity
-from swarmcache.directories.store.extraction import Extractions, outdate_extractions
+from swarmcache.directories.store.extraction import Extractions
+from swarmcache.directories.store.extraction_checks import outdate_extractions
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.eviction import victims
 from swarmcache.system.files.process_scan import Mount
