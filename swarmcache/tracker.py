@@ -5,7 +5,7 @@
 | ``engine/logic/tracker/`` | the state machine: leases, torrents and the replica index |
 | ``engine/net/tracker_server.py`` | its I/O driver, which a daemon also runs as acting tracker |
 | ``tools/dashboard/`` | the web page at the metrics address |
-| ``engine/store/lease_journal.py`` | the journal of outstanding leases |
+| ``engine/lease_journal.py`` | the journal of outstanding leases |
 | ``membership/logic/failover.py`` | the election of an acting tracker |
 | ``engine/wire/control.py`` | the messages |
 """
@@ -21,6 +21,7 @@ from random import Random
 from aiohttp import web
 
 from swarmcache.engine.config import Config
+from swarmcache.engine.lease_journal import LeaseJournal
 from swarmcache.engine.logic.tracker.state import TrackerState
 from swarmcache.engine.net.http import serving_http
 from swarmcache.engine.net.lifecycle import (
@@ -32,7 +33,6 @@ from swarmcache.engine.net.lifecycle import (
 )
 from swarmcache.engine.net.link import Link, serve
 from swarmcache.engine.net.tracker_server import TrackerServer
-from swarmcache.engine.store.lease_journal import LeaseJournal
 from swarmcache.engine.wire.auth import Keyring
 from swarmcache.engine.wire.status import Cluster
 from swarmcache.system.clock import now_s

@@ -17,10 +17,10 @@ import pytest
 from execnet import XSpec
 from hypothesis import find, settings, strategies
 
-from swarmcache.directories.workers import pool
 from swarmcache.engine.client import local_socket
-from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.store.cache_directory.cache_dir import CacheDir
 from swarmcache.system.service.start_up import lasting_imports
+from swarmcache.system.workers import pool
 from testbed import no_cloud
 from testbed.box import REPOSITORY, missing
 from tests.support.disk_helpers import open_cache

@@ -15,7 +15,7 @@ from benchmarks.tools.datasets import MIB, SETTLE_S, Dataset
 from benchmarks.tools.local_cluster import LocalCluster
 from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Spread, in_turns
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 
 TMPFS = Path("/dev/shm")
 RUNS = 3

@@ -14,7 +14,6 @@ from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, POLICIES, USER
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, FileVersion
-from swarmcache.engine.logic.eviction import replicas_elsewhere_first
 from swarmcache.engine.logic.node.events import (
     AddReplica,
     AnswerHolders,
@@ -40,6 +39,7 @@ from swarmcache.engine.logic.node.events import (
     WriteFailed,
 )
 from swarmcache.engine.wire.control import LOCATE_MAX
+from swarmcache.store.logic.eviction import replicas_elsewhere_first
 from swarmcache.values.ids import VersionId
 
 # A replica becomes durable this long after it is published.

@@ -3,7 +3,7 @@
 Content is symbolic: a chunk is a digest, and ``content_digest`` is the correct one.
 
 Space for a whole file is reserved before its first chunk. The production policy
-(``swarmcache.engine.logic.eviction``) chooses victims among replicas that are published, not held,
+(``swarmcache.store.logic.eviction``) chooses victims among replicas that are published, not held,
 not pinned and old enough. Simplifications: only held files count as in use, a disk has one cache
 directory, and the file system has no overhead.
 
@@ -22,13 +22,13 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from swarmcache.chunks import ChunkLayout
-from swarmcache.engine.logic.eviction import (
+from swarmcache.engine.logic.groups import BaseGroup, GroupLayout
+from swarmcache.store.logic.eviction import (
     Candidate,
     Policy,
     choose_victims,
     replicas_elsewhere_first,
 )
-from swarmcache.engine.logic.groups import BaseGroup, GroupLayout
 from swarmcache.values.ids import Digest, VersionId
 
 

@@ -1,6 +1,6 @@
 """The hosts of tracker state machines: the head node, and a daemon that acts as tracker.
 
-Models ``swarmcache/tracker.py`` and ``swarmcache/engine/store/lease_journal.py``. The journal
+Models ``swarmcache/tracker.py`` and ``swarmcache/engine/lease_journal.py``. The journal
 survives a process crash. One from before a reboot means that unknown leases may be outstanding.
 """
 
@@ -15,8 +15,8 @@ from simulations.engine.clocks import Clock
 from simulations.model.nodes import Node
 from simulations.model.settings import ClusterSettings
 from simulations.model.wires import TRACKER
+from swarmcache.engine.lease_journal import UNKNOWN_LEASE_ID, UNKNOWN_NODE
 from swarmcache.engine.logic.tracker.state import TrackerState
-from swarmcache.engine.store.lease_journal import UNKNOWN_LEASE_ID, UNKNOWN_NODE
 
 
 class TrackerHost:

@@ -1,6 +1,6 @@
 """Directories that are cached as a whole, and the views that give jobs their own trees of them.
 
-``client/`` scans and reads with the user's rights, ``daemon/`` leads the request, and ``store/``
-writes the copy, which ``records/`` describes. ``views/`` builds the trees of jobs, and ``workers/``
-handles small files in processes. ``docs/internals/directories.md`` has the design.
+``client/`` scans and reads with the user's rights, and ``daemon/`` leads the request, for which
+``store/building/`` writes the copy. ``views/`` has the requests for the trees of jobs.
+``docs/internals/directories.md`` has the design.
 """

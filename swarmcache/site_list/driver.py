@@ -22,7 +22,6 @@ from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.node.events import SiteReported
 from swarmcache.engine.logic.pin_owners import owner_of
-from swarmcache.engine.store.pinned_room import room_on
 from swarmcache.engine.wire.control import SiteCopy
 from swarmcache.engine.wire.status import INCOMPLETE, RunningSettings
 from swarmcache.errors import ConfigError, LocalError, ReasonCode
@@ -31,6 +30,7 @@ from swarmcache.site_list.logic.keeper import SiteKeeper
 from swarmcache.site_list.logic.path_state import Confirmation
 from swarmcache.site_list.pins import SitePins
 from swarmcache.site_list.updates import FROM_SERVER_OPTION, Update
+from swarmcache.store.eviction.pinned_room import room_on
 from swarmcache.system.library_path import python_command
 from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.driver import Driver

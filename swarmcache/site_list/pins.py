@@ -8,15 +8,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
-from swarmcache.directories.records.record import CachedDirectory, Scope
-from swarmcache.directories.store.catalog import Selected
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.pin_owners import FROM_SERVER, OWNER_MIN, owner_of_pin
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.index.rows import Replica
-from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.errors import DiskFailed, NoSpace
 from swarmcache.site_list.logic.events import PinnedCopy
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.index.rows import Replica
+from swarmcache.store.node.catalog import Selected
+from swarmcache.store.records.record import CachedDirectory, Scope
+from swarmcache.store.replicas.replica_store import ReplicaStore
 from swarmcache.values.ids import VersionId
 
 

@@ -23,7 +23,7 @@ from swarmcache.values.views import behind_view
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from swarmcache.directories.records.reader import RecordReader
+    from swarmcache.store.records.reader import RecordReader
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
 _HIDDEN = "only you can read it, because run --mount hides the mode of its original"
@@ -114,7 +114,7 @@ class Modes:
     def _is_unrecorded(self, top: bytes, path: bytes, status: os.stat_result) -> bool:
         """Whether no record of its cache describes a file or link. Raises OSError."""
         with IMPORTING:
-            from swarmcache.directories.records.reader import RecordReader
+            from swarmcache.store.records.reader import RecordReader
 
         with self._reading:
             if top not in self._readers:

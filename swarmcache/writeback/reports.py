@@ -5,7 +5,7 @@ directory gains the small new files too. It would otherwise show a new ``latest`
 a checkpoint, without the small files that belong to them. Only a tree that would not change such a
 copy otherwise stays out of it, as a whole: it may have thousands of files.
 
-``directories/store/results.py`` is the other side.
+``store/cache_directory/results.py`` is the other side.
 """
 
 from __future__ import annotations

@@ -562,7 +562,7 @@ MOUNTS = """
 import ctypes, os, signal, sys
 from pathlib import Path
 import pytest
-from swarmcache.engine.store.cache_listing import Removal
+from swarmcache.store.cache_directory.cache_listing import Removal
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.engine.layout.user_tree import User
 from tests.support.disk_helpers import ME, a_file, object_of, open_cache, publish

@@ -13,17 +13,15 @@ from swarmcache.chunks import chunk_digests
 from swarmcache.directories.logic.orders import Orders
 from swarmcache.directories.logic.pack_groups import pack_group
 from swarmcache.directories.logic.site import encode_permit, permit_key
-from swarmcache.directories.records.given import read_given
 from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.commands.app import build_app
 from swarmcache.engine.daemon.sources import relayed
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.lease_journal import LeaseJournal
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
 from swarmcache.engine.net import lifecycle
 from swarmcache.engine.net.data import ABSENT, BUSY, ERROR, OK, RESPONSE, ChunkRequest
-from swarmcache.engine.store.eviction.aliases import remove_dangling_aliases
-from swarmcache.engine.store.lease_journal import LeaseJournal
 from swarmcache.engine.wire import control, local, noise, relay, status
 from swarmcache.engine.wire import directories as trees
 from swarmcache.engine.wire.auth import Acceptor, ClusterKey, Initiator, Keyring, Release
@@ -71,6 +69,8 @@ from swarmcache.membership.meeting_place import MeetingPlace
 from swarmcache.membership.rejection_file import RejectionFile
 from swarmcache.run.logic import protocol as run
 from swarmcache.run.workspace import killed_files
+from swarmcache.store.eviction.aliases import remove_dangling_aliases
+from swarmcache.store.records.given import read_given
 from swarmcache.values.locations import jobs_of, private_secret_dir
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.protocol_numbers import LOCAL_PROTOCOL, NETWORK_PROTOCOL

@@ -14,17 +14,17 @@ from random import Random
 
 import pytest
 
-from swarmcache.directories.store import trash
-from swarmcache.directories.store.extraction import Extractions
 from swarmcache.disk import Cache
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import LocalError
+from swarmcache.store.directories import trash
+from swarmcache.store.node.extraction import Extractions
 from swarmcache.system.files import disk_calls
 from tests.support.crash_states import Disk, Recorder, in_order
 from tests.support.descriptors import open_descriptors
 from tests.support.directories.cached_trees import ME, MIB, Link, Tree, content
-from tests.support.engine.store.fault_sweeps import ALL_FAULTS, SEED, STATES, place
 from tests.support.faulty_disk import FAULTS, CallCounter, FaultyDisk, KilledAt
+from tests.support.store.fault_sweeps import ALL_FAULTS, SEED, STATES, place
 from tests.support.watched_disk import watched
 
 __all__ = ["place"]  # fixture
@@ -147,7 +147,7 @@ def failure_of(action, root):
 def _no_processes_are_examined(monkeypatch):
     """The calls on /proc differ from run to run, and are not those of a disk."""
     monkeypatch.setattr(
-        "swarmcache.directories.store.protection.Protection.in_use",
+        "swarmcache.store.directories.protection.Protection.in_use",
         lambda *_, **__: set(),
     )
 

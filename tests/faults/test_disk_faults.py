@@ -16,10 +16,10 @@ from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.downloads.partial import Partial
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import LocalError
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.downloads.partial import Partial
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.descriptors import open_descriptors
 from tests.support.disk_helpers import (
@@ -32,8 +32,8 @@ from tests.support.disk_helpers import (
     small_file,
     write,
 )
-from tests.support.engine.store.fault_sweeps import ALL_FAULTS
 from tests.support.faulty_disk import FAULTS, Call, CallCounter, Fault, FaultyDisk, KilledAt
+from tests.support.store.fault_sweeps import ALL_FAULTS
 from tests.support.watched_disk import Watcher, watched
 
 SIZE_BYTES = 3 * CHUNK_BYTES + 1

@@ -97,7 +97,7 @@ UNLISTED = [
     f"""
 import sys, threading
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.store.index.cache_index import CacheIndex
 from swarmcache.cli import main
 from swarmcache.errors import DiskFailed
 

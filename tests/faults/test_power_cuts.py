@@ -17,9 +17,9 @@ import pytest
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import CacheDirUnusable
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.crash_states import Disk, Mark, Record, Recorder, State, in_order, loose
 from tests.support.disk_helpers import (
@@ -32,7 +32,7 @@ from tests.support.disk_helpers import (
     publish,
     write,
 )
-from tests.support.engine.store.fault_sweeps import SEED, STATES, place
+from tests.support.store.fault_sweeps import SEED, STATES, place
 from tests.support.watched_disk import watched
 
 __all__ = ["place"]  # fixture

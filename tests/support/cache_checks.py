@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from swarmcache.directories.records.table import DIRECTORY, read_records
 from swarmcache.engine.layout.manifest_files import is_pack
-from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.wire.snapshot import decode_segment
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.records.table import DIRECTORY, read_records
 
 _JOURNAL, _MANIFEST = ".chunks", ".manifest"
 

@@ -20,8 +20,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from swarmcache.engine.store.index.database import LOG_SIZE_MAX_BYTES
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.store.index.database import LOG_SIZE_MAX_BYTES
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from swarmcache.tools.cf.install import install
 from testbed.box import Box, Host, Process, wait_until
 from tests.support.swarm_helpers import MIB, PATIENCE_S, TRANSFER_S, Swarm

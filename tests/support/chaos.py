@@ -44,8 +44,8 @@ from typing import IO, Any
 import swarmcache
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.app import build_app, run
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import SwarmcacheError
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import libc, open_pidfd
 from testbed.fork_server import Forked
 from tests.support.cache_checks import missing, strays

@@ -20,10 +20,10 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, TinyFile
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.downloads.partial import Partial
-from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.errors import CacheDirUnusable, NoSpace
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.downloads.partial import Partial
+from swarmcache.store.index.cache_index import CacheIndex
 from testbed import fork_server
 
 # The scripts import everything from here.

@@ -25,7 +25,7 @@ from swarmcache.engine.logic.node.state import NodeState
 from swarmcache.engine.logic.node.torrenting.pipelines import FetchEnded
 from swarmcache.engine.logic.node.torrenting.spans import SPAN_MAX_BYTES, PeerRates, RateMeter
 from swarmcache.engine.net import chunk_client, chunk_server
-from swarmcache.engine.store.downloads.partial import Partial
+from swarmcache.store.downloads.partial import Partial
 from tests.support.local_daemons import NO_SWARMS, PACKAGE_PARENT
 
 FAST_BYTES_PER_S = 10e9

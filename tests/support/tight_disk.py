@@ -21,7 +21,7 @@ from pathlib import Path
 from swarmcache.engine.daemon.transfers import files
 from swarmcache.engine.daemon.upkeep import maintenance
 from swarmcache.engine.logic.node import cancellations
-from swarmcache.engine.store.cache_root import INDEX_NAME
+from swarmcache.store.files.cache_root import INDEX_NAME
 from swarmcache.system import procfs
 
 BLOCK_BYTES = 4096

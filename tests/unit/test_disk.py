@@ -18,12 +18,6 @@ import pytest
 
 from swarmcache.chunks import FileVersion
 from swarmcache.disk import Cache
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.cache_listing import Removal
-from swarmcache.engine.store.cache_root import CacheRoot
-from swarmcache.engine.store.downloads.partial import Partial
-from swarmcache.engine.store.index.cache_index import CacheIndex
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import (
     CacheDirUnusable,
     DirectoryUnusable,
@@ -32,6 +26,12 @@ from swarmcache.errors import (
     LocalError,
     NoSpace,
 )
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.cache_directory.cache_listing import Removal
+from swarmcache.store.downloads.partial import Partial
+from swarmcache.store.files.cache_root import CacheRoot
+from swarmcache.store.index.cache_index import CacheIndex
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from swarmcache.system.files import in_use
 from swarmcache.system.files.disk_calls import reserve
 from swarmcache.system.files.process_scan import Scan
@@ -380,7 +380,7 @@ def test_an_error_on_one_file_does_not_lose_the_disk(
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         return reserve(fd, size_bytes, **more)
 
-    monkeypatch.setattr("swarmcache.engine.store.partial_store.reserve", bad_sector)
+    monkeypatch.setattr("swarmcache.store.cache_directory.partial_store.reserve", bad_sector)
     with pytest.raises(DiskFailed):
         two.begin(a_file(9000)[0], CHUNK_BYTES)
     assert bad == []

@@ -23,7 +23,7 @@ HELPERS = ["run.agent.supervisor", "run.fetcher.main", "run.server.main", "peer"
         ),
         pytest.param(
             ["run.commands.main", "tools.cache.killed_beside_caches", "tools.status.head_node"],
-            {"aiohttp", "swarmcache.directories.records.record"},
+            {"aiohttp", "swarmcache.store.records.record"},
             id="the coordinator, ls and status",
         ),
         pytest.param(

@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 from swarmcache.directories.client.packs import PackReading
 from swarmcache.directories.client.trees import Tree, Work
-from swarmcache.directories.workers.pool import Gate, file_workers
 from swarmcache.engine.client.answers import Answer, NewCopy, Progress
 from swarmcache.engine.client.files.exchanges import Exchanges
 from swarmcache.engine.client.local_socket import Connections, reason_of
@@ -37,6 +36,7 @@ from swarmcache.errors import LeaseExpired, SourceChanged, SwarmcacheError
 from swarmcache.system.clock import now_s
 from swarmcache.system.service.buffers import Mapping
 from swarmcache.system.service.worker_count import worker_count
+from swarmcache.system.workers.pool import Gate, file_workers
 
 POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
 FILES_IN_TASKS_MAX = 2048  # of all threads; with longer tasks, most would be idle at the end

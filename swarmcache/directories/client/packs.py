@@ -18,8 +18,6 @@ from itertools import accumulate, chain
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.client.listings import Listings
 from swarmcache.directories.client.root import DIRECTORY, Root
-from swarmcache.directories.workers.operations import CHANGED, read_sources
-from swarmcache.directories.workers.pool import Gate, file_workers
 from swarmcache.engine.client.local_socket import reason_of
 from swarmcache.engine.client.names import nfs_options
 from swarmcache.engine.client.workers import TaskGroup, Workers
@@ -28,6 +26,8 @@ from swarmcache.engine.wire.snapshot import Entry, packed_among
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.system.files.server_stat import matches, refresh_attributes
 from swarmcache.system.service.buffers import copy, private_buffer
+from swarmcache.system.workers.operations import CHANGED, read_sources
+from swarmcache.system.workers.pool import Gate, file_workers
 from swarmcache.values.batches import batches
 
 CHECKS_PER_TASK = 8

@@ -26,8 +26,6 @@ from swarmcache.directories.client.root import DIRECTORY, FileSystemTypes, Root
 from swarmcache.directories.client.scan_entries import Examined, ScannedFiles, Status
 from swarmcache.directories.logic.layout import is_unneeded
 from swarmcache.directories.logic.orders import Orders
-from swarmcache.directories.workers.operations import StatusFields, examine, fields_of
-from swarmcache.directories.workers.pool import Gate, file_workers
 from swarmcache.engine.client.files.transient import is_transient
 from swarmcache.engine.client.local_socket import reason_of
 from swarmcache.engine.client.names import Names, nfs_options
@@ -45,6 +43,8 @@ from swarmcache.system.files.attributes import rights_of
 from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.server_stat import refresh_attributes
 from swarmcache.system.files.stale_names import StaleNames, disagree
+from swarmcache.system.workers.operations import StatusFields, examine, fields_of
+from swarmcache.system.workers.pool import Gate, file_workers
 from swarmcache.values.batches import batches
 from swarmcache.values.globs import Globs
 from swarmcache.values.paths import is_within

@@ -19,7 +19,6 @@ from blake3 import blake3
 
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.directories.client.root import Root
-from swarmcache.directories.workers.operations import FILE, Fingerprint, StatusFields
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.snapshot import (
     ENTRY_PATH_MAX_BYTES,
@@ -32,6 +31,7 @@ from swarmcache.engine.wire.snapshot import (
 from swarmcache.system import open_files
 from swarmcache.system.files.attributes import known_group, may_hide_acl, rights_of
 from swarmcache.system.logic.copy_modes import NO_ID, Rights, is_owners_program, source_mode
+from swarmcache.system.workers.operations import FILE, Fingerprint, StatusFields
 
 FILE_KEY_BYTES = 16
 ENTRIES_PER_STEP = 4096

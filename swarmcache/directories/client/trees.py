@@ -11,14 +11,14 @@ from msgspec import Struct
 from swarmcache.directories.client.packs import PackReading, read_pack
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.client.scan import scan_directory, scan_selection
-from swarmcache.directories.workers.operations import FILE
-from swarmcache.directories.workers.pool import Gate
 from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import UNREADABLE, EntryUnreadable, Scan
 from swarmcache.engine.wire.snapshot import Entry
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.server_stat import matches
+from swarmcache.system.workers.operations import FILE
+from swarmcache.system.workers.pool import Gate
 
 
 class Work(Struct, frozen=True):

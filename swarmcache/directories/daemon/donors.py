@@ -18,15 +18,6 @@ from blake3 import blake3
 
 from swarmcache.chunks import mask_from_bytes, mask_of, mask_to_bytes
 from swarmcache.directories.logic.subpacks import DONORS_MAX, donor_key, offered_pack, with_data
-from swarmcache.directories.records.record import CachedDirectory
-from swarmcache.directories.store.building.copy_states import (
-    overlapping_copies,
-    states_of,
-    versions_first,
-)
-from swarmcache.directories.store.file_digests import Digests
-from swarmcache.directories.store.packs import Subpack
-from swarmcache.directories.store.registry import Registry
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.net.rpc import Channel
 from swarmcache.engine.wire.control import (
@@ -42,6 +33,15 @@ from swarmcache.engine.wire.control import (
 )
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Segment, decode_segment
 from swarmcache.errors import BadMessage, LocalError, SwarmcacheError
+from swarmcache.store.building.copy_states import (
+    overlapping_copies,
+    states_of,
+    versions_first,
+)
+from swarmcache.store.directories.file_digests import Digests
+from swarmcache.store.directories.packs import Subpack
+from swarmcache.store.directories.registry import Registry
+from swarmcache.store.records.record import CachedDirectory
 from swarmcache.system.clock import now_s
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import VersionId

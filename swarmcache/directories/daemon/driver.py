@@ -34,8 +34,6 @@ from swarmcache.directories.logic.request import DirectoryRequest, Goal, Phase
 from swarmcache.directories.logic.revision import Revised
 from swarmcache.directories.logic.scan_limits import SNAPSHOTS_RECEIVED_PER_USER_MAX
 from swarmcache.directories.logic.subpacks import donor_key
-from swarmcache.directories.store.building.build import Build, FinishedCopy
-from swarmcache.directories.store.building.local_files import LocalFiles
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import Credentials
 from swarmcache.engine.daemon.local.call_holds import HeldCopies
@@ -58,6 +56,8 @@ from swarmcache.errors import (
     SourceFailed,
     SwarmcacheError,
 )
+from swarmcache.store.building.build import Build, FinishedCopy
+from swarmcache.store.building.local_files import LocalFiles
 from swarmcache.system.clock import now_s
 from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS
 from swarmcache.system.logic.time_passed import TimePassed

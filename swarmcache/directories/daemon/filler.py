@@ -23,14 +23,14 @@ from swarmcache.directories.daemon.packs import Delivery, FragmentsRead, PackTra
 from swarmcache.directories.logic.events import FillGroup, GroupEnded, GroupsFound, SegmentFilled
 from swarmcache.directories.logic.pack_groups import pack_group, reads_of, segment_of_read
 from swarmcache.directories.logic.subpacks import Division
-from swarmcache.directories.store.building.build import Build
-from swarmcache.directories.store.building.local_files import Assembly, LocalFiles
-from swarmcache.directories.store.building.written_files import PackAt
-from swarmcache.directories.workers.pool import file_workers
 from swarmcache.engine.logic.groups import Fragment
 from swarmcache.engine.wire.snapshot import DirectorySource, Segment, Snapshot
 from swarmcache.errors import NotCached
+from swarmcache.store.building.build import Build
+from swarmcache.store.building.local_files import Assembly, LocalFiles
+from swarmcache.store.building.written_files import PackAt
 from swarmcache.system.service.buffers import ReadData
+from swarmcache.system.workers.pool import file_workers
 from swarmcache.values.ids import VersionId
 
 # Without file workers, a request unpacks one pack at a time if its files are smaller than this on

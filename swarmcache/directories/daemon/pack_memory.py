@@ -13,10 +13,10 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable
 
 from swarmcache.chunks import Manifest
-from swarmcache.directories.store.packs import Pack
 from swarmcache.disk import Cache
 from swarmcache.engine.logic.node.events import NodeEvent, ReplicaDropped, ReplicasRecovered
 from swarmcache.engine.wire.control import LOCATE_MAX
+from swarmcache.store.directories.packs import Pack
 from swarmcache.system.clock import now_s
 from swarmcache.system.service.event_loop import timer_delay_s
 from swarmcache.values.batches import batches

@@ -23,14 +23,14 @@ from msgspec import Struct, field
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.served_packs import LocalPacks, PackGroupSource, ServedPacks
 from swarmcache.directories.logic.request import PACK_STALL_FACTOR, pack_error
-from swarmcache.directories.records.record import UNHASHED
-from swarmcache.directories.store.packs import Pack
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.transfers.chunk_io import ChunkIO, read_failure
 from swarmcache.engine.logic.groups import Fragment, GroupLayout
 from swarmcache.engine.logic.node import events
-from swarmcache.engine.store.chunk_sources import ChunkSource
 from swarmcache.errors import LeaseExpired
+from swarmcache.store.directories.packs import Pack
+from swarmcache.store.files.chunk_sources import ChunkSource
+from swarmcache.store.records.record import UNHASHED
 from swarmcache.system.clock import now_s
 from swarmcache.system.service.buffers import ReadData
 from swarmcache.values.ids import Digest, VersionId

@@ -28,7 +28,6 @@ from swarmcache.directories.daemon.snapshots import SnapshotTransfers
 from swarmcache.directories.logic import site
 from swarmcache.directories.logic.events import PermitSettled, ScanRightGranted
 from swarmcache.directories.logic.site import is_shareable
-from swarmcache.directories.store.building.site_files import SiteFiles
 from swarmcache.engine.daemon.context import THREADS_PER_PLACE, Context
 from swarmcache.engine.daemon.credentials import Credentials, acting_as, is_acting_as
 from swarmcache.engine.logic.node.events import (
@@ -41,6 +40,7 @@ from swarmcache.engine.logic.node.events import (
 from swarmcache.engine.wire.control import SnapshotId
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Segment
 from swarmcache.errors import SourceFailed, SwarmcacheError
+from swarmcache.store.building.site_files import SiteFiles
 from swarmcache.system.clock import now_s
 from swarmcache.system.files.server_stat import matches
 from swarmcache.system.linux import O_PATH

@@ -12,14 +12,14 @@ from dataclasses import dataclass, field
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion, Manifest
-from swarmcache.directories.records.record import UNHASHED
-from swarmcache.directories.store.packs import Pack, PackSource, pack_layout, read_from_copy
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.logic.groups import Fragment, GroupLayout, PackGroup
 from swarmcache.engine.logic.node.torrenting.spans import SPAN_PACKS_MAX
-from swarmcache.engine.store.chunk_sources import BufferedSource, ChunkSource
-from swarmcache.engine.store.downloads.group_files import MemberBuffers
 from swarmcache.errors import LocalError
+from swarmcache.store.directories.packs import Pack, PackSource, pack_layout, read_from_copy
+from swarmcache.store.downloads.group_files import MemberBuffers
+from swarmcache.store.files.chunk_sources import BufferedSource, ChunkSource
+from swarmcache.store.records.record import UNHASHED
 from swarmcache.values.ids import Digest, VersionId
 
 log = logging.getLogger(__name__)

@@ -24,7 +24,6 @@ from msgspec.structs import replace
 
 from swarmcache.directories.logic.layout import is_unneeded
 from swarmcache.directories.logic.revision import DirectoryQuota
-from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.source_waits import late
 from swarmcache.engine.daemon.sources.examiner import SourceDirectory
@@ -32,6 +31,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.directories import Open
 from swarmcache.engine.wire.snapshot import is_safe_name
 from swarmcache.errors import DiskFailed
+from swarmcache.store.files.user_files import UserFiles
 from swarmcache.system.clock import now_s
 from swarmcache.values.globs import Globs, has_wildcard
 from swarmcache.values.paths import overlap

@@ -80,7 +80,7 @@ class PassedCheck(Struct, frozen=True):
     """A check that found a copy intact, which other requests may reuse.
 
     ``began_s``: when the check began. ``scanned_s``: when the scan began with which it compared
-    every entry; minus infinity after a quick check (``store/checks.py``).
+    every entry; minus infinity after a quick check (``store/directories/checks.py``).
     """
 
     began_s: float

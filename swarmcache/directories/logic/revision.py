@@ -41,7 +41,7 @@ from swarmcache.values.paths import parent_of
 # The digests in a manifest take at most one byte for this many bytes of the file.
 DATA_PER_DIGEST_BYTE = CHUNK_SIZE_MIN_BYTES // DIGEST_BYTES
 
-# An estimate of what ``engine/store/space.py`` charges. If it is too low, the request tries less.
+# An estimate of what ``store/room/space.py`` charges. If it is too low, the request tries less.
 _INODE_BYTES = 1400
 _REPLICA_BYTES = 8192  # besides the blocks of its manifest
 _INLINE_LINK_MAX_BYTES = 59

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Protocol
 
 from swarmcache.chunks import ChunkLayout
-from swarmcache.engine.store.chunk_sources import BufferedSource
+from swarmcache.store.files.chunk_sources import BufferedSource
 from swarmcache.system.files.read_ahead import Extent, read_ahead
 
 # An upload queues the disk reads for this much at a time, so that a long span does not keep a hard

@@ -11,6 +11,7 @@ from typing import cast
 
 import msgspec
 
+from swarmcache.engine.lease_journal import LeaseJournal
 from swarmcache.engine.logic.tracker.events import (
     CloseSession,
     JournalEffect,
@@ -30,7 +31,6 @@ from swarmcache.engine.logic.tracker.events import (
 from swarmcache.engine.logic.tracker.state import TrackerState
 from swarmcache.engine.logic.tracker.statistics import statistics_line
 from swarmcache.engine.net.link import Link
-from swarmcache.engine.store.lease_journal import LeaseJournal
 from swarmcache.engine.wire.auth import Keyring
 from swarmcache.engine.wire.control import (
     Lease,

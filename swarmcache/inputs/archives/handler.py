@@ -15,8 +15,6 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct, field
 
-from swarmcache.directories.records.record import extraction_path
-from swarmcache.directories.store.extraction import ExtractionBuild, Extractions
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.wire.local import (
@@ -27,6 +25,8 @@ from swarmcache.engine.wire.local import (
     Working,
 )
 from swarmcache.errors import LocalError, NoSpace, UsageError
+from swarmcache.store.node.extraction import ExtractionBuild, Extractions
+from swarmcache.store.records.record import extraction_path
 
 WATCH_S = 1.0  # a running client sends several keep-alive messages (pulses) in this time
 

@@ -38,7 +38,7 @@ _PARTS = {
         "swarmcache.inputs.environments.*",
         "swarmcache.run.commands.arguments",
         "swarmcache.run.commands.main",
-        "swarmcache.directories.records.reader",
+        "swarmcache.store.records.reader",
         "swarmcache.run.*",
         "swarmcache.run.coordinator.*",
         "swarmcache.run.copying.*",

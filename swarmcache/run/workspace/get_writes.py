@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from swarmcache.directories.records.written import opened_directory
 from swarmcache.run.workspace.added_files import (
     REPLACED_COPIES,
     AddedFile,
@@ -27,6 +26,7 @@ from swarmcache.run.workspace.added_files import (
     is_same_file,
 )
 from swarmcache.run.workspace.kept_cache import FILES_NAME
+from swarmcache.store.records.written import opened_directory
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 from swarmcache.values.locations import VIEW_PREFIX
 

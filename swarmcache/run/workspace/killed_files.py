@@ -1,6 +1,6 @@
 """Moves what killed jobs have written out of a cache of ``run``, and tells the user where it is.
 
-Their files are in views (``directories/records/killed.py``), and in the copies from ``get``
+Their files are in views (``store/records/killed.py``), and in the copies from ``get``
 (``get_writes.py``). A cache of ``run`` may go at any time, so they move out:
 
     BASE/swarmcache-killed-JOB        beside the cache
@@ -20,8 +20,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from swarmcache.directories.records.killed import free_name, set_aside, was_told_before
-from swarmcache.directories.records.written import Role, opened_directory
 from swarmcache.errors import ConfigError
 from swarmcache.run.logic.protocol import Serving
 from swarmcache.run.reports import Pulse, first_that_fit, listed, send_problem
@@ -30,6 +28,8 @@ from swarmcache.run.workspace.kept_cache import FILES_NAME
 from swarmcache.run.workspace.killed_directories import is_own_directory, remove
 from swarmcache.run.workspace.places import socket_places
 from swarmcache.run.workspace.removal import remove_tree
+from swarmcache.store.records.killed import free_name, set_aside, was_told_before
+from swarmcache.store.records.written import Role, opened_directory
 from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 from swarmcache.system.linux import O_PATH

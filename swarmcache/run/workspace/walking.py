@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 from swarmcache.directories.logic.layout import is_library_lock
-from swarmcache.directories.records.written import CACHE_TAG, is_disposable
+from swarmcache.store.records.written import CACHE_TAG, is_disposable
 from swarmcache.system.copies import is_user_directory
 from swarmcache.values.locations import KILLED_PREFIX
 

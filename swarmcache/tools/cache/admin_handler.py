@@ -24,8 +24,6 @@ from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.net.rpc import Channel, NodeReply, ask_each, remote_pages
-from swarmcache.engine.store.cache_listing import Forgotten
-from swarmcache.engine.store.survey import Survey, matcher
 from swarmcache.engine.wire.control import (
     MESSAGE_MAX_BYTES,
     SURVEYED_MAX,
@@ -46,6 +44,8 @@ from swarmcache.engine.wire.control import (
 )
 from swarmcache.engine.wire.local import AskNodes, NodeSilent
 from swarmcache.errors import BadMessage, LocalError
+from swarmcache.store.cache_directory.cache_listing import Forgotten
+from swarmcache.store.node.survey import Survey, matcher
 from swarmcache.tools.cache.unfinished import UnfinishedFiles
 from swarmcache.tools.cache.user_queries import UserQueries
 from swarmcache.tools.logic.user_queries import QueryRefused, narrowed

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping
 
 from msgspec import structs
 
-from swarmcache.directories.store.stays import USES, Reason, Stay
 from swarmcache.engine.daemon.local.ipc import is_admin
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.logic.pin_owners import OWNER_MIN
 from swarmcache.engine.wire.local import Keeper
+from swarmcache.store.stays import USES, Reason, Stay
 from swarmcache.system import procfs
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.usage import Use

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from swarmcache.directories.views.daemon.view import View
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.ipc import LocalConnection, is_admin
-from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.views.view import View
 from swarmcache.tools.cache.killed_outcomes import note, removal
 from swarmcache.values.paths import is_within
 

@@ -14,12 +14,12 @@ from collections.abc import Iterable, Set
 from functools import cached_property
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.store.catalog import Selected
-from swarmcache.directories.store.stays import Stay, Stays, Waiver
 from swarmcache.disk import Cache
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
-from swarmcache.engine.store.index.rows import Replica
+from swarmcache.store.index.rows import Replica
+from swarmcache.store.node.catalog import Selected
+from swarmcache.store.stays import Stay, Stays, Waiver
 from swarmcache.values.ids import CopyId
 
 

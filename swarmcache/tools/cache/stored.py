@@ -12,21 +12,21 @@ from msgspec import Struct, structs
 from msgspec.structs import replace
 
 from swarmcache.chunks import ChunkLayout
-from swarmcache.directories.records.record import Scope
-from swarmcache.directories.store.catalog import Selected, SmallFiles
-from swarmcache.directories.store.mounted import MountedCopy
-from swarmcache.directories.store.scrub import Verdict
-from swarmcache.directories.store.stays import Reason, Stay
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.logic.node.events import DownloadRemoved, ReplicaDropped, ReplicasRecovered
 from swarmcache.engine.logic.pin_owners import OWNER_MIN, OWNER_NAME
-from swarmcache.engine.store.cache_listing import Removal
-from swarmcache.engine.store.eviction.remover import postpone_removal
-from swarmcache.engine.store.index.rows import USERS_MAX, ListedReplica
 from swarmcache.engine.wire.local import FileListed, FileOutcome, Keeper
+from swarmcache.store.cache_directory.cache_listing import Removal
+from swarmcache.store.directories.mounted import MountedCopy
+from swarmcache.store.directories.scrub import Verdict
+from swarmcache.store.eviction.remover import postpone_removal
+from swarmcache.store.index.rows import USERS_MAX, ListedReplica
+from swarmcache.store.node.catalog import Selected, SmallFiles
+from swarmcache.store.records.record import Scope
+from swarmcache.store.stays import Reason, Stay
 from swarmcache.tools.cache.keepers import keepers_of, reason_of, with_directories
 from swarmcache.tools.cache.other_jobs import OtherJobs
 from swarmcache.values.batches import batches

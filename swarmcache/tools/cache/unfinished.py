@@ -11,15 +11,15 @@ from collections.abc import Callable, Collection
 from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.store.catalog import select
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.logic.groups import Group, PackGroup
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.cache_listing import Forgotten
-from swarmcache.engine.store.downloads.partial_files import ListedPartial
 from swarmcache.engine.wire.control import HeldReplica, ReplicaUser
 from swarmcache.engine.wire.snapshot import is_of_a_directory
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.cache_directory.cache_listing import Forgotten
+from swarmcache.store.downloads.partial_files import ListedPartial
+from swarmcache.store.node.catalog import select
 from swarmcache.system.clock import now_s
 from swarmcache.values.ids import VersionId
 from swarmcache.values.paths import is_within

@@ -19,16 +19,16 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import quote
 
-from swarmcache.directories.records.charges import Charges
-from swarmcache.directories.records.table import RecordFiles, read_records
 from swarmcache.engine.config import Config
 from swarmcache.engine.daemon.sources.mounts import misplaced_cache
 from swarmcache.engine.layout.user_tree import acl_for
-from swarmcache.engine.store.cache_root import check_places, open_cache_root
-from swarmcache.engine.store.index.rows import Trust
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.status import Document
 from swarmcache.errors import CacheDirUnusable, LocalError, ReasonCode
+from swarmcache.store.files.cache_root import check_places, open_cache_root
+from swarmcache.store.index.rows import Trust
+from swarmcache.store.records.charges import Charges
+from swarmcache.store.records.table import RecordFiles, read_records
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from swarmcache.system.confined import status_within
 from swarmcache.system.files.attributes import ACL_NAME
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, reserve

@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 
-from swarmcache.directories.records.claims import has_original
 from swarmcache.engine.client import threads
 from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.daemon_client import BaseClient
@@ -15,6 +14,7 @@ from swarmcache.engine.daemon.upkeep import shortages
 from swarmcache.engine.wire.local import FileListed, Ls
 from swarmcache.engine.wire.status import Cluster, ConnectedNode, Node
 from swarmcache.errors import ReasonCode, SwarmcacheError
+from swarmcache.store.replicas.claims import has_original
 from swarmcache.tools.doctor.findings import Caution, Found, Note, name_list
 from swarmcache.values.usage import Use, kept_text
 

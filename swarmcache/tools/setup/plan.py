@@ -21,8 +21,8 @@ from msgspec import Struct
 
 from swarmcache.engine.config import Config, load_secrets
 from swarmcache.engine.net.interfaces import advice_on_advertised
-from swarmcache.engine.store.cache_root import check_places
 from swarmcache.errors import ConfigError, LocalError, UsageError
+from swarmcache.store.files.cache_root import check_places
 from swarmcache.tools.installing import write_files
 from swarmcache.tools.setup.machine import Machine
 from swarmcache.tools.setup.settings import (

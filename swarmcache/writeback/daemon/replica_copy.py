@@ -21,8 +21,8 @@ from swarmcache.disk import Cache
 from swarmcache.engine.daemon.credentials import Credentials
 from swarmcache.engine.daemon.sources.relayed import source_for
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.store.downloads.partial import READ_SIZE_BYTES, Partial, digest_range
 from swarmcache.errors import LocalError, SourceChanged, SourceFailed
+from swarmcache.store.downloads.partial import READ_SIZE_BYTES, Partial, digest_range
 from swarmcache.system.clock import now_s
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.values.ids import Digest, VersionId

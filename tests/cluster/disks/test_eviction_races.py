@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import REPOSITORY
 from tests.support.local_daemons import LocalDaemons
 from tests.support.loop_disks import loop_disk

@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.engine.store.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
+from swarmcache.store.room.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.disk_helpers import change_index, left_in_partial
 from tests.support.local_daemons import LocalDaemons, LocalNode

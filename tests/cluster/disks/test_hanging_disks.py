@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from testbed.box import wait_until
-from tests.support.engine.store.real_disks import MIB, PATIENCE_S, Setting, finish
 from tests.support.hanging_disks import HangingDisk, hanging_disk
 from tests.support.loop_disks import loop_disk
+from tests.support.store.real_disks import MIB, PATIENCE_S, Setting, finish
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -9,10 +9,10 @@ import pytest
 
 from swarmcache.engine.client.cache_client import space_at
 from swarmcache.engine.client.daemon_client import BaseClient
-from tests.support.engine.store.real_disks import MIB, setting
 from tests.support.inputs.unpacked_trees import unpack
 from tests.support.loop_disks import loop_disk
 from tests.support.run.mounts import originals_under, put
+from tests.support.store.real_disks import MIB, setting
 from tests.support.trees import age
 
 BLOCK_BYTES = 64 << 10

@@ -15,8 +15,8 @@ from swarmcache.tools.demo import processes
 from testbed.box import wait_until
 from testbed.fork_server import forking_in
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
-from tests.support.engine.store.real_disks import LOSS, MIB, PATIENCE_S, SIZES_MIB, finish, setting
 from tests.support.loop_disks import LoopDisk, loop_disk
+from tests.support.store.real_disks import LOSS, MIB, PATIENCE_S, SIZES_MIB, finish, setting
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -6,8 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmcache.directories.store.extraction import Extractions
 from swarmcache.engine.layout.user_tree import UserTree
+from swarmcache.store.node.extraction import Extractions
 from swarmcache.system.files import directory_identity
 from testbed.box import require, wait_until
 from tests.support.directories.cached_trees import Tree, reopening

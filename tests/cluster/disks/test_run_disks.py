@@ -3,8 +3,8 @@
 import pytest
 
 from testbed.box import wait_until
-from tests.support.engine.store.real_disks import MIB, PATIENCE_S, setting
 from tests.support.run.mounts import crowd, originals_under, put, started
+from tests.support.store.real_disks import MIB, PATIENCE_S, setting
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -20,12 +20,12 @@ from swarmcache import Client
 from swarmcache.directories.client import scan, scan_entries, session, trees
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.logic.grants import GRANT_S
-from swarmcache.directories.workers import operations
 from swarmcache.engine.client.local_socket import Connection, Connections
 from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.local import Failed, encode_answer
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES, Kind, Snapshot
+from swarmcache.system.workers import operations
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons

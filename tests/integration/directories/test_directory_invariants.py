@@ -22,8 +22,8 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 
 from swarmcache import Client
 from swarmcache.engine.client import cache_client
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import Rm
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support import job_processes as jobs
 from tests.support.directories import directory_model as model
 from tests.support.directories.directory_model import ADDED, Model, Use, name_in_layer

@@ -14,8 +14,8 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.directories.client import trees
-from swarmcache.directories.workers import operations
 from swarmcache.engine.wire.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
+from swarmcache.system.workers import operations
 from testbed.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 from tests.support.trees import contents, put
@@ -35,7 +35,7 @@ sys.path.insert(0, {parent!r})
 from swarmcache.directories.daemon import pack_memory
 from swarmcache.engine.daemon import pending
 from swarmcache.engine.daemon.sources import examiner as source
-from swarmcache.directories.store.building.build import Build
+from swarmcache.store.building.build import Build
 pack_memory.RECENT_MAX_BYTES = 0
 unpack, holders = Build.unpack_all, pending.PendingRequests.holders
 examine = source.SourceExaminer.examine_directory

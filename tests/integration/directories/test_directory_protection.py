@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from swarmcache import Client
-from swarmcache.directories.store.open_paths import UsedPaths
+from swarmcache.store.files.open_paths import UsedPaths
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 

@@ -12,11 +12,11 @@ import pytest
 from swarmcache import Client
 from swarmcache.directories.client import agent, scan, trees
 from swarmcache.directories.client.root import Root
-from swarmcache.directories.workers import operations
-from swarmcache.directories.workers.pool import START_FILES
 from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.system.service.buffers import shared_place
+from swarmcache.system.workers import operations
+from swarmcache.system.workers.pool import START_FILES
 from tests.support.directories.file_workers import kill_workers_once_in_each_operation
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 from tests.support.trees import contents

@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import LOOK_UP_MAX
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support.directories import listing_daemon
 from tests.support.local_daemons import LocalDaemons
 

@@ -18,10 +18,10 @@ from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.client.request import Request, get_files
 from swarmcache.engine.client.route import get_answers
 from swarmcache.engine.commands.get.main import prepare_get
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import Ls, Pin
 from swarmcache.inputs.all_or_nothing import Rollback
 from swarmcache.inputs.bundle_get import REPORTED_MAX, BundleAnswer
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support.local_daemons import COMMAND, LocalDaemons, LocalNode
 
 pytestmark = pytest.mark.slow

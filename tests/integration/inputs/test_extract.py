@@ -22,10 +22,10 @@ import pytest
 import swarmcache
 from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, Connection
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import OpenExtraction, decode_extraction_answer, encode_request
 from swarmcache.inputs.archives.compression import zstd
 from swarmcache.inputs.archives.variants import extraction_name
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 from tests.support.scripted_daemon import HELLO

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from swarmcache.api import Client
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support.local_daemons import LocalDaemons
 from tests.support.run.mounts import originals_under, put
 

@@ -29,7 +29,7 @@ int syncfs(int fd) { return note("syncfs", fd); }
 # Ends when the daemon has marked the directory as complete, which follows its sync.
 JOB = """
 import glob, time
-from swarmcache.directories.records.table import read_records
+from swarmcache.store.records.table import read_records
 [cache] = glob.glob("cache/*/files")
 while not any(record.complete for record in read_records(cache)):
     time.sleep(0.05)

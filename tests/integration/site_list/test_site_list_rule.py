@@ -18,7 +18,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support.directories.site_list import LIST, copy_of, pins, site
 from tests.support.local_daemons import COMMAND
 from tests.support.trees import contents, put

@@ -20,7 +20,6 @@ import pytest
 
 from swarmcache.engine.client.files.messages import get_line
 from swarmcache.engine.client.local_socket import Connection
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,
     Answer,
@@ -33,11 +32,12 @@ from swarmcache.engine.wire.local import (
     Rm,
     Working,
 )
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
-from tests.support.engine.store.repairs import corrupt
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import HANG_UP, HELLO, ScriptedDaemon
+from tests.support.store.repairs import corrupt
 from tests.support.users import ANN, BEN, OWN_NAME
 
 pytestmark = pytest.mark.slow

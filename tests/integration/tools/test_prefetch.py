@@ -19,8 +19,8 @@ import pytest
 from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.daemon_client import BaseClient
 from swarmcache.engine.commands.app import run
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import PREFETCH_FILES_MAX, Answer, End, FileListed, Ls, Placed
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from swarmcache.tools.prefetch.command import run_prefetch
 from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root

@@ -12,10 +12,10 @@ from blake3 import blake3
 from swarmcache.chunks import FileVersion, choose_chunk_size
 from swarmcache.disk import Cache
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import Outdated, Treatment
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 
 ME = User(os.geteuid(), "me")
 MIB = 1 << 20

@@ -8,8 +8,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from swarmcache.directories.workers import pool, worker
 from swarmcache.system.service import worker_count
+from swarmcache.system.workers import pool, worker
 
 
 def workers_of(pid):

@@ -15,7 +15,6 @@ from aiohttp import web
 from swarmcache.disk import Cache
 from swarmcache.engine.net.http import serving_http
 from swarmcache.engine.net.link import Link, connect, serve
-from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.wire.auth import ClusterKey, Keyring
 from swarmcache.engine.wire.control import (
     FIND_MAX,
@@ -31,6 +30,7 @@ from swarmcache.engine.wire.control import (
 from swarmcache.errors import AuthenticationFailed, BadMessage, PeerUnavailable
 from swarmcache.locating.handler import LocateHandler, run_survey
 from swarmcache.locating.logic.holder_survey import HolderSurvey
+from swarmcache.store.cache_directory.cache_dir import CacheDir
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.units import HostPort
 from tests.support.daemon_context import a_context

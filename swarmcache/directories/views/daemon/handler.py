@@ -7,9 +7,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
-from swarmcache.directories.views.daemon.merging import FillOptions
-from swarmcache.directories.views.daemon.relinking import CopyChanged
-from swarmcache.directories.views.daemon.store import Views
 from swarmcache.disk import Cache
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import acting_as
@@ -18,6 +15,9 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.local import AboutViews, Answer, End, ListViews, ResetView, ViewNews
 from swarmcache.engine.wire.snapshot import is_safe_name
 from swarmcache.errors import CacheDirUnusable, LocalError
+from swarmcache.store.views.merging import FillOptions
+from swarmcache.store.views.relinking import CopyChanged
+from swarmcache.store.views.store import Views
 from swarmcache.system.clock import now_s
 from swarmcache.values.batches import batches
 from swarmcache.values.views import view_of

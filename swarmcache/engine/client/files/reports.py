@@ -1,4 +1,4 @@
-"""What the check of siblings tells the daemon, and asks it (``directories/store/siblings.py``)."""
+"""What the check of siblings tells the daemon, and asks it (``cache_directory/siblings.py``)."""
 
 from __future__ import annotations
 

@@ -16,9 +16,9 @@ from swarmcache.engine.daemon.handlers.read_access import ReadAccess
 from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.refusals import words_for_mounts
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.space import Demand
 from swarmcache.engine.wire.local import Answer, End, Space, SpaceAt
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.room.space import Demand
 from swarmcache.values.paths import with_ancestors
 
 

@@ -32,14 +32,14 @@ from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Fragment, Group, 
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.logic.node.fetching import Fetching
 from swarmcache.engine.net.buffer_pool import BufferPool
-from swarmcache.engine.store.chunk_sources import ChunkSource
-from swarmcache.engine.store.downloads.group_files import (
+from swarmcache.errors import DiskFailed, LocalError, SourceChanged, SourceFailed
+from swarmcache.store.downloads.group_files import (
     GroupFiles,
     GroupSource,
     GroupWriter,
     HashedFragment,
 )
-from swarmcache.errors import DiskFailed, LocalError, SourceChanged, SourceFailed
+from swarmcache.store.files.chunk_sources import ChunkSource
 from swarmcache.system.clock import now_s
 from swarmcache.values.ids import Digest, VersionId
 

@@ -12,8 +12,8 @@ from swarmcache.chunks import DIGEST_BYTES, FileVersion, Manifest
 from swarmcache.disk import Cache
 from swarmcache.engine.daemon.transfers.chunk_io import FileSection, SpanWriter
 from swarmcache.engine.logic.node.events import FetchChunk
-from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.errors import LocalError
+from swarmcache.store.downloads.partial import Partial
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.values.ids import Digest, VersionId
 

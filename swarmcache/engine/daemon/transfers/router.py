@@ -13,8 +13,8 @@ from swarmcache.directories.daemon.packs import PackTransfers
 from swarmcache.engine.daemon.transfers.groups import GroupTransfers
 from swarmcache.engine.logic.groups import Group, PackGroup
 from swarmcache.engine.logic.node import events
-from swarmcache.engine.store.chunk_sources import ChunkSource
 from swarmcache.engine.wire.snapshot import is_pack
+from swarmcache.store.files.chunk_sources import ChunkSource
 from swarmcache.values.ids import VersionId
 
 

@@ -17,10 +17,10 @@ import threading
 import time
 from collections.abc import Callable
 
-from swarmcache.directories.store.scrub import scrub_stalest
 from swarmcache.disk import Cache
 from swarmcache.engine.logic.node.events import NodeEvent, ReplicasRecovered
 from swarmcache.errors import LocalError
+from swarmcache.store.directories.scrub import scrub_stalest
 from swarmcache.system.service.executor import SHUTDOWN_S
 
 log = logging.getLogger(__name__)

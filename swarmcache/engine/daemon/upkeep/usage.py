@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable, Hashable
 
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.logic.pacing import QUIET_PAUSE_S, REQUEST_PAUSE_FACTOR, Pacing
-from swarmcache.engine.store.disk_set import DiskSet
-from swarmcache.engine.store.loose_files import count_loose_files, loose_state_of
-from swarmcache.engine.store.usage import Sightings, measure_usage, state_of
 from swarmcache.errors import LocalError
+from swarmcache.store.node.disk_set import DiskSet
+from swarmcache.store.node.loose_files import count_loose_files, loose_state_of
+from swarmcache.store.node.usage import Sightings, measure_usage, state_of
 from swarmcache.system import procfs
 from swarmcache.system.clock import now_s
 from swarmcache.values.usage import UsageByUser

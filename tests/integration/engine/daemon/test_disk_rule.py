@@ -35,8 +35,8 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.engine.client import cache_client
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import FileListed, Ls
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from testbed.fork_server import Forked
 from tests.support.job_claims import Claims

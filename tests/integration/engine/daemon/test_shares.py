@@ -16,10 +16,10 @@ import pytest
 from swarmcache import Client
 from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.daemon.handlers.read_access import DENIED
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import Pin
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.errors import SourceUnreadable
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode

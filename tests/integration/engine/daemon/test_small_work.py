@@ -29,7 +29,7 @@ DAEMON = """
 import os, sys, time
 sys.path.insert(0, {parent!r})
 from swarmcache.writeback.daemon.replica_copy import ReplicaCopy
-from swarmcache.directories.store.extraction import ExtractionBuild
+from swarmcache.store.node.extraction import ExtractionBuild
 
 def pausing(function):
     def call(*arguments):

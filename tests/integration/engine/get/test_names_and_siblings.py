@@ -24,8 +24,8 @@ from swarmcache.engine.daemon.upkeep.maintenance import SWEEP_STEPS
 from swarmcache.engine.wire.local import Outdated, Pin, Treatment, Verify
 from testbed.box import wait_until
 from tests.support.directories.kept_files import touch
-from tests.support.engine.store.repairs import corrupt
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
+from tests.support.store.repairs import corrupt
 
 LARGE_BYTES = 2 << 20  # not packed
 WHOLE_DISK = "[cache]\nmax_usage = '99%'\nmin_free = 0\n"

@@ -10,8 +10,8 @@ import fsspec
 import pytest
 
 from swarmcache import Client, aio
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NotCached
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.inputs.mock_bucket import MockBucket
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons

@@ -16,9 +16,9 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.directories.client import scan
-from swarmcache.directories.workers import operations
 from swarmcache.engine.client.files import messages
 from swarmcache.errors import ReasonCode
+from swarmcache.system.workers import operations
 from testbed.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 

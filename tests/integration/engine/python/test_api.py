@@ -27,10 +27,10 @@ import swarmcache
 from swarmcache import aio
 from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.files import source as source_module
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.directories import Done, Tick
 from swarmcache.engine.wire.local import LOOK_UP_MAX, Cached, FileOutcome, Get, Pin, Rm, Unpin
 from swarmcache.engine.wire.local import Answer as DaemonAnswer
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.descriptors import has_open, open_descriptors, opened_since
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons, LocalNode

@@ -8,7 +8,7 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 

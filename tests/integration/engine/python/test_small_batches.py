@@ -17,7 +17,7 @@ from swarmcache.engine.client.files.exchanges import CLOCK_TICK_MAX_NS
 from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.client.local_socket import Connection
 from swarmcache.engine.client.threads import POLL_S
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from swarmcache.tools.fsspec import SwarmcacheFileSystem, recent
 from testbed.box import wait_until
 from tests.support.fuse_server import FuseServer

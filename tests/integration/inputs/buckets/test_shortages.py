@@ -11,8 +11,8 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.engine.client import streaming
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NotCached, ReasonCode
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.inputs.mock_bucket import Pause
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons

@@ -12,8 +12,8 @@ import pytest
 from swarmcache.disk import Cache
 from swarmcache.engine.logic.node.events import NodeEvent
 from swarmcache.engine.logic.node.state import NodeState
-from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.store.downloads.partial import Partial
 from swarmcache.system.service.event_loop import BackgroundTasks
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, open_cache, write

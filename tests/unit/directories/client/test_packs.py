@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from swarmcache.directories.client import packs
 from swarmcache.directories.client.root import Root
-from swarmcache.directories.workers import pool
 from swarmcache.engine.client.workers import Workers
 from swarmcache.errors import LeaseExpired, SourceChanged
+from swarmcache.system.workers import pool
 from tests.support.descriptors import has_open
 from tests.support.directories.snapshots import entry_of
 

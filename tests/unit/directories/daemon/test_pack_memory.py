@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 from swarmcache.directories.daemon import pack_memory
 from swarmcache.directories.daemon.pack_memory import RECENT_MAX_BYTES, PackMemory
-from swarmcache.directories.store.packs import Pack
 from swarmcache.engine.logic.node.events import ReplicaDropped
+from swarmcache.store.directories.packs import Pack
 
 HALF = Pack(memoryview(bytes(RECENT_MAX_BYTES // 2)), b"digest")
 

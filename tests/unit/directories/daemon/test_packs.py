@@ -9,9 +9,9 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.directories.daemon.packs import FragmentsRead, PackTransfers, Received
-from swarmcache.directories.store.packs import Pack
 from swarmcache.engine.logic.groups import GroupLayout, PackGroup
 from swarmcache.engine.logic.node import events
+from swarmcache.store.directories.packs import Pack
 from tests.support.disk_helpers import ME
 from tests.support.driver_bench import DEADLINE_S
 from tests.support.engine.daemon.driven_downloads import bench

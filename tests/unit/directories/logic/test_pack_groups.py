@@ -10,8 +10,8 @@ from swarmcache.chunks import ChunkLayout, chunks_in, full_mask
 from swarmcache.directories.logic.pack_groups import pack_group, reads_of, segment_of_read
 from swarmcache.engine.logic.groups import READ_MAX_BYTES, GroupLayout, nominal_size_bytes
 from swarmcache.engine.logic.node.torrenting.open_members import OpenMembers
-from swarmcache.engine.store.downloads.group_files import MemberBuffers
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Segment
+from swarmcache.store.downloads.group_files import MemberBuffers
 
 KIB = 1 << 10
 file_sizes = st.one_of(st.integers(0, 3), st.integers(200 * KIB, 1024 * KIB))

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from swarmcache.engine.logic.eviction import Candidate, Offer, choose_victims, order_offers
+from swarmcache.store.logic.eviction import Candidate, Offer, choose_victims, order_offers
 
 NOW_S = 1e6
 

@@ -15,12 +15,12 @@ from swarmcache.chunks import ChunkLayout, chunk_digests
 from swarmcache.engine.net.chunk_client import Section
 from swarmcache.engine.net.data import RESPONSE_BYTES, ChunkRequest
 from swarmcache.engine.net.link import client_session
-from swarmcache.engine.store.chunk_sources import MemorySource
 from swarmcache.engine.wire import records
 from swarmcache.engine.wire.auth import CHALLENGE_BYTES, HELLO_BYTES, Keyring
 from swarmcache.engine.wire.noise import CipherState
 from swarmcache.engine.wire.records import TAG_BYTES
 from swarmcache.errors import AuthenticationFailed, EncryptionMismatch, PeerUnavailable
+from swarmcache.store.files.chunk_sources import MemorySource
 from swarmcache.values.units import HostPort
 from tests.support.engine.wire import links
 from tests.support.engine.wire.data_plane import (

@@ -12,6 +12,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
+from swarmcache.engine.lease_journal import LeaseJournal
 from swarmcache.engine.logic.tracker.events import (
     JournalGrant,
     NodeConnected,
@@ -23,7 +24,6 @@ from swarmcache.engine.logic.tracker.state import TrackerState
 from swarmcache.engine.net.http import UNAUTHENTICATED, serving_http
 from swarmcache.engine.net.link import client_session, connect, serve
 from swarmcache.engine.net.tracker_server import TrackerServer
-from swarmcache.engine.store.lease_journal import LeaseJournal
 from swarmcache.engine.wire.auth import ClusterKey, Keyring
 from swarmcache.engine.wire.control import Lease, NodeAddress
 from swarmcache.values.units import HostPort

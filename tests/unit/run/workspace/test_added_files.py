@@ -5,10 +5,10 @@ import time
 
 import pytest
 
-from swarmcache.directories.records.reader import RecordReader
 from swarmcache.run.logic.protocol import Input, InputKind
 from swarmcache.run.workspace.added_files import Copy, Search
 from swarmcache.run.workspace.walking import walk
+from swarmcache.store.records.reader import RecordReader
 from tests.support.directories.cached_trees import Tree, open_cache
 from tests.support.run.views import Job
 

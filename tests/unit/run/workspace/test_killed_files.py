@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.directories.records.given import GIVEN_PREFIX, encode_given
 from swarmcache.errors import DaemonRefused
 from swarmcache.run.workspace import killed_directories, killed_files, leftovers
 from swarmcache.run.workspace.get_writes import UnsavedMark, note_saved
 from swarmcache.run.workspace.places import Place
 from swarmcache.run.workspace.view_locks import reset_if_killed, take_view
+from swarmcache.store.records.given import GIVEN_PREFIX, encode_given
 from swarmcache.values.locations import EXTRACTIONS_ROOT
 from swarmcache.values.views import TOLD_MARK
 from tests.support.run.workspaces import PREFIX, left_in

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.engine.client.daemon_client import BaseClient
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from swarmcache.system.service import logs as server_log
 from swarmcache.system.service.logs import PERIOD_S, REPEATS_MAX, ServerLog
 from testbed.box import wait_until

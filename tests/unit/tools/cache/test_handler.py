@@ -27,9 +27,6 @@ from swarmcache.engine.logic.node.events import (
     ReplicasRecovered,
 )
 from swarmcache.engine.logic.node.state import NodeState
-from swarmcache.engine.store.cache_dir import CacheDir
-from swarmcache.engine.store.index.cache_index import LISTED_ROWS
-from swarmcache.engine.store.index.rows import ListedReplica, Replica, Trust
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.engine.wire.local import (
     AboutCache,
@@ -47,6 +44,9 @@ from swarmcache.engine.wire.local import (
     decode_cache_answer,
     encode_request,
 )
+from swarmcache.store.cache_directory.cache_dir import CacheDir
+from swarmcache.store.index.cache_index import LISTED_ROWS
+from swarmcache.store.index.rows import ListedReplica, Replica, Trust
 from swarmcache.system.files.disk_calls import Stamp
 from swarmcache.system.logic.time_passed import TimePassed
 from swarmcache.system.service.driver import Driver

@@ -23,8 +23,8 @@ from swarmcache.engine.daemon.local.dispatch import Dispatcher
 from swarmcache.engine.daemon.local.ipc import LocalConnection, LocalServer
 from swarmcache.engine.logic.node.events import AnswerStatus, NodeEvent, StatusWanted
 from swarmcache.engine.logic.node.fetching import Fetching, Interest, Progress
-from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.wire.local import AnyRequest, Cached, StatusOf
+from swarmcache.store.cache_directory.cache_dir import CacheDir
 from swarmcache.tools.status import handler as status
 from swarmcache.values.path_expansion import user_name
 from tests.support.daemon_context import a_context

@@ -18,10 +18,10 @@ from swarmcache.engine.logic.node.events import (
     DiskWork,
     ReserveSpace,
 )
-from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.terminal.tally import GetTally
 from swarmcache.engine.wire.local import encode_answer
 from swarmcache.run.fetcher.requests import NodeProgress
+from swarmcache.store.downloads.partial import Partial
 from swarmcache.system.service.executor import ThreadPool
 from swarmcache.writeback.daemon.replica_copy import ReplicaCopy, Waits
 from tests.support.disk_helpers import CHUNK_BYTES, a_file

@@ -6,7 +6,7 @@ import pytest
 
 from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.logic.node.events import ReserveSpace, SpaceRefused, SpaceReserved
-from swarmcache.engine.store.replicas.replica_store import Damaged
+from swarmcache.store.replicas.replica_store import Damaged
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, publish
 from tests.support.engine.daemon.driven_downloads import bench
 

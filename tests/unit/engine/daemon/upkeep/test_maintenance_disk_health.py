@@ -14,8 +14,8 @@ import pytest
 from swarmcache.disk import Cache
 from swarmcache.engine.daemon.upkeep import maintenance as disk_watch
 from swarmcache.engine.daemon.upkeep.maintenance import DiskWatch
-from swarmcache.engine.store.cache_root import CacheRoot
 from swarmcache.errors import DiskFailed
+from swarmcache.store.files.cache_root import CacheRoot
 from tests.support.disk_helpers import open_cache
 
 DEADLINE_S = 10.0

@@ -14,8 +14,8 @@ from swarmcache.engine.daemon.pending import PendingRequests
 from swarmcache.engine.daemon.upkeep import replicas_elsewhere
 from swarmcache.engine.daemon.upkeep.replicas_elsewhere import ReplicasElsewhere
 from swarmcache.engine.logic.node.events import AnswerHolders, HoldersWanted, NodeEvent, RequestGone
-from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.control import LOCATE_MAX, Holders
+from swarmcache.store.room.space import UNCOUNTED_MAX_BYTES
 from tests.support.local_daemons import LocalDaemons
 
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in range(3))

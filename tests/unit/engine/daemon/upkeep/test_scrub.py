@@ -22,7 +22,7 @@ from swarmcache.disk import Cache
 from swarmcache.engine.daemon.upkeep import scrub as scrubbing
 from swarmcache.engine.daemon.upkeep.scrub import Scrubber, Stopped
 from swarmcache.engine.logic.node.events import NodeEvent, ReplicasRecovered
-from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.store.cache_directory.cache_dir import CacheDir
 from swarmcache.system.files import quiet_read
 from swarmcache.system.files.quiet_read import PIECE_BYTES, digest_quietly, open_quietly
 from tests.support.disk_helpers import (

@@ -1,1 +1,0 @@
-"""Complete files: their links, uses, checks and removal, and the rebuild of their index."""

@@ -1,0 +1,1 @@
+"""Finds the files and directories that go, for room or for their age, and removes them."""

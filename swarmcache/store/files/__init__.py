@@ -1,0 +1,1 @@
+"""Access to a cache directory that is safe for root, although its users can write there."""

@@ -1,0 +1,1 @@
+"""All cache directories of a node together. ``disk_set.py`` has those that are in use."""
