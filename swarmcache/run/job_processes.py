@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
 
 from swarmcache.run.processes import HELPER_VARIABLE
+from swarmcache.system.job_cgroups import job_cgroups_of
 from swarmcache.system.procfs import Process, processes_of, read_process
 from swarmcache.values.locations import NO_JOB, SANDBOX_VARIABLE, jobs_of
 
 # In the environment of the job's command: the name of its swarm.
 SWARM_VARIABLE = "_SWARMCACHE_SWARM"
-# Slurm's cgroup of a job. It also reveals the processes that have cleared their environment.
-# Since 26.05 its name in cgroup v2 is the job's SLUID, such as s8FJ2K0M4QT100.
-_JOB_CGROUP = re.compile(rb"/job_\d+/|/s[0-9A-Z]{13}/(?=step_)")
 _POLL_S = 0.1
 
 
@@ -113,18 +109,15 @@ def processes_of_job(job: str) -> JobProcesses:
 
 
 def _in_job(job: str) -> Callable[[Process], bool]:
-    """Selects the processes with the job's id in their environment, or in the job's cgroup."""
-    cgroup = _JOB_CGROUP.search(_cgroups("self")) if "SLURM_JOB_ID" in os.environ else None
+    """Selects the processes with the job's id in their environment, or in its cgroup of Slurm.
+
+    The cgroup also reveals the processes that have cleared their environment.
+    """
+    cgroups = job_cgroups_of(os.getpid(), job) if "SLURM_JOB_ID" in os.environ else set()
 
     def is_in_job(process: Process) -> bool:
         if job in jobs_of(process.environ):
             return True
-        return cgroup is not None and cgroup[0] in _cgroups(process.pid)
+        return bool(cgroups and cgroups & job_cgroups_of(process.pid))
 
     return is_in_job
-
-
-def _cgroups(process: int | str) -> bytes:
-    with suppress(OSError):
-        return Path(f"/proc/{process}/cgroup").read_bytes()
-    return b""

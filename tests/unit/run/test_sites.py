@@ -12,6 +12,7 @@ from swarmcache.run.coordinator.hosts import find_launchers
 from swarmcache.run.logic.protocol import Options, Plan
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.directories import cache_bases
+from swarmcache.system import procfs
 from swarmcache.system.files.mount_table import MountEntry
 from swarmcache.system.procfs import Process
 from swarmcache.tools.doctor.checks import check_job
@@ -84,9 +85,19 @@ def test_the_swarms_step_takes_no_container_and_no_vni(version, no_vni, tmp_path
 
 @pytest.mark.parametrize("jobs", [("job_7", "job_70"), ("s8FJ2K0M4QT100", "s8FJ2K0M4QT200")])
 def test_a_process_without_variables_is_known_by_its_cgroup(jobs, monkeypatch):
-    steps = {"self": f"{jobs[0]}/step_0", 1: f"{jobs[0]}/step_batch", 2: f"{jobs[1]}/step_0"}
-    line = "0::/system.slice/slurmstepd.scope/{}/user/task_0\n"
-    monkeypatch.setattr(job_processes, "_cgroups", lambda pid: line.format(steps[pid]).encode())
+    same, other = os.getpid() + 1, os.getpid() + 2
+    steps = {
+        os.getpid(): f"{jobs[0]}/step_0",
+        same: f"{jobs[0]}/step_batch",
+        other: f"{jobs[1]}/step_0",
+    }
+    path = "/system.slice/slurmstepd.scope/{}/user/task_0"
+    monkeypatch.setattr(
+        procfs, "cgroups_of", lambda pid: ["/containers/9", path.format(steps[pid])]
+    )
     monkeypatch.setenv("SLURM_JOB_ID", "7")
 
-    assert [job_processes._in_job("7")(Process(pid, 0, 0, {})) for pid in (1, 2)] == [True, False]
+    is_in_job = job_processes._in_job("7")
+
+    assert is_in_job(Process(same, 0, 0, {}))
+    assert not is_in_job(Process(other, 0, 0, {}))

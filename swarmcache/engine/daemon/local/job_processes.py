@@ -11,7 +11,6 @@ ends with the job. A login, or the shell of ``salloc``, may stay open for weeks.
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterable, Mapping, Set
 from contextlib import suppress
 from typing import NamedTuple
@@ -19,20 +18,15 @@ from typing import NamedTuple
 from swarmcache.engine.logic.claims import Anchor, Job
 from swarmcache.system import procfs
 from swarmcache.system.files.disk_calls import disk_errors
+from swarmcache.system.job_cgroups import job_cgroups_of
 from swarmcache.values.locations import jobs_of
-
-# A job's cgroup. Slurm has the steps below it; PBS, LSF and Grid Engine name it by the number.
-_JOB_CGROUP = re.compile(r".*?(?=/step_)|.*?/(?:job[._]|pbspro-)?([0-9]+)(?:[.\[][^/]*)?(?=/|$)")
 
 
 def anchors_of(pid: int, job: Job | None = None) -> set[Anchor]:
     """The anchors of a process. With ``job``, no cgroup that has another number."""
-    anchors: set[Anchor] = set()
+    anchors: set[Anchor] = {*job_cgroups_of(pid, None if job is None else job.scheduler_id)}
     with suppress(OSError):
         anchors.add(os.getpgid(pid))
-    for cgroup in filter(None, map(_JOB_CGROUP.match, procfs.cgroups_of(pid))):
-        if job is None or cgroup[1] in (None, *job.scheduler_id.split("_")):
-            anchors.add(cgroup[0])
     return anchors
 
 

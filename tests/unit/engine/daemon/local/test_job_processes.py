@@ -15,6 +15,7 @@ __all__ = ["open_cache"]  # fixture
 
 JOB = Job(os.geteuid(), f"{os.getpid()}7")
 SLURM = "/system.slice/slurmstepd.scope"
+OCS = "/ocs6444.slice/ocs6444-jobs.slice"  # Open Cluster Scheduler
 
 
 @pytest.mark.parametrize(
@@ -26,6 +27,14 @@ SLURM = "/system.slice/slurmstepd.scope"
         ("47", "/pbs_jobs.service/jobid/47.server", ""),
         ("47_3", "/UGE/47.3", ""),
         ("lsf_47_0", "/lsf/cluster/job.47.2281.1700000000", ""),
+        ("47_undefined", f"{OCS}/ocs6444.47.scope", ""),
+        ("47_3", f"{OCS}/ocs6444.47.3.scope", ""),
+        ("47_undefined", f"{OCS}/ocs6444-jobs-47.slice", "/ocs6444.47.master.scope"),
+        ("47_3", f"{OCS}/ocs6444-jobs-47.3.slice", "/ocs6444.47.3.1.node2.scope"),
+        ("47_undefined", "/site.slice/site-jobs.slice/site.47.scope", ""),
+        ("47_undefined", "", f"{OCS}/ocs6444.48.scope"),
+        ("6444_undefined", "", "/ocs6444.slice/ocs6444-shepherds.scope"),
+        ("47", "", "/system.slice/other.47.scope"),
         ("47", "", "/user.slice/user-47.slice/session-47.scope"),
         ("47", "", "/containers/48/init"),
     ],
