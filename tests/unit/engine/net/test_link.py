@@ -379,35 +379,44 @@ async def test_a_silent_server_times_out(
 async def test_a_slow_reader_is_disconnected(
     session: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link_module, "BACKLOG_MAX_BYTES", 8 << 20)
+    monkeypatch.setattr(link_module, "BACKLOG_MAX_BYTES", 2 * MESSAGE_MAX_BYTES)
+    sent_count = 3
     async with serving() as server:
         link = await dial(session, server.address)
         await server.until(lambda: len(server.links) == 1)
         slow = server.links[0]
 
-        # The client does not read.
-        for _ in range(64):
+        # The client does not read. Without the limit, all of this would wait for it.
+        for _ in range(sent_count):
             slow.send(bytes(MESSAGE_MAX_BYTES))
 
+        received: list[bytes] = []
         async with asyncio.timeout(DEADLINE_S):
-            await slow.wait_closed()
+            await link.receive(received.append)  # returns once the server has closed the link
         await link.wait_closed()
+
+    assert len(received) < sent_count
 
 
 async def test_a_sender_can_wait_for_the_queue_to_drain(
-    session: aiohttp.ClientSession,
+    session: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    messages = [bytes([number]) * 100_000 for number in range(20)]
+    monkeypatch.setattr(link_module, "BACKLOG_MAX_BYTES", 150_000)  # two would close the link
     async with serving() as server:
         link = await dial(session, server.address)
         async with asyncio.timeout(DEADLINE_S):
-            for number in range(20):
-                link.send(b"%d" % number * 100_000)
+            for message in messages:
+                link.send(message)
                 await link.drained()
-        await server.until_received(20)
+        await server.until_received(len(messages))
 
         link.send(b"never sent")
         await link.wait_closed()
-        await link.drained()
+        async with asyncio.timeout(DEADLINE_S):
+            await link.drained()
+
+    assert server.received == messages
 
 
 async def test_a_delayed_message_leaves_with_the_next_one_or_after_its_delay(
