@@ -12,13 +12,9 @@ HERE = Path(__file__).resolve().parent
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("name", help="name of the fixture directory: the commit that is frozen")
-    parser.add_argument("source", type=Path, help="source tree of the release, for simulations")
     arguments = parser.parse_args()
-    # Appended, so that the installed package takes precedence over both source trees.
+    # Appended, so that the installed package takes precedence over the source tree.
     sys.path.append(str(HERE.parent.parent))
-    import tests.compat  # noqa: F401 (the generator is this tree's, the simulator the release's)
-
-    sys.path.insert(-1, str(arguments.source.resolve()))
     from tests.compat import (
         buckets,
         directories,
@@ -48,8 +44,6 @@ def main():
         "entry_points": interfaces.entry_points(),
         "settings": interfaces.settings(file=HERE / "settings.toml"),
         "python_api": interfaces.python_api(),
-        "simulations": interfaces.simulation_commands(),
-        "simulation_json_keys": interfaces.simulation_json_keys(),
     }
     with processes.cluster() as cluster:
         first, second = live.start(cluster)

@@ -7,26 +7,17 @@ import inspect
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
 import typer.main
 
-import simulations
 import swarmcache
 from swarmcache.engine import config
-from tests.compat import adapter, processes
+from tests.compat import adapter, documented, processes
 
-SPECIAL_METHODS = {"__enter__", "__exit__", "__aenter__", "__aexit__", "__fspath__", "__call__"}
-SIMULATION_RUNS = {
-    "": "flash_crowd --nodes 3 --size 1MiB",
-    "campaign": "campaign --seeds 1 --processes 1",
-    "compare": "compare --nodes 2 --size 1MiB",
-    "gossip": "gossip steady --nodes 3 --duration 5s",
-}
 # Keys of these JSON objects are data (addresses, descriptions), not field names.
-DATA_KEYS = (".received_bytes", ".refused", ".faults", ".invariants")
+DATA_KEYS = (".received_bytes", ".refused")
 
 
 def key_paths(value, path=""):
@@ -42,7 +33,8 @@ def key_paths(value, path=""):
 def entry_points():
     """The programs and plug-ins that an installation has, if they can be loaded."""
     points = importlib.metadata.distribution("swarmcache").entry_points
-    return present(f"{each.group} {each.name}" for each in points if each.load())
+    found = present(f"{each.group} {each.name}" for each in points if each.load())
+    return documented.entry_points_in(found)
 
 
 def present(names):
@@ -77,34 +69,6 @@ def _choices(option):
     return [each.value for each in kind] if isinstance(kind, enum.EnumType) else ()
 
 
-def simulate(*arguments):
-    return subprocess.check_output(
-        [sys.executable, "-m", "simulations", *arguments],
-        text=True,
-        env={"PYTHONPATH": processes.PACKAGES, "COLUMNS": "1000"},
-        cwd=Path(simulations.__file__).parent.parent,
-        timeout=processes.TIMEOUT_S,
-    )
-
-
-def simulation_commands():
-    """The options and the choices, scenarios included, in each help text."""
-    found = {}
-    for command in (*SIMULATION_RUNS, "planted_bugs"):
-        text = simulate(*command.split(), "--help")
-        choices = ",".join(re.findall(r"\{(.*?)\}", text)).split(",")
-        options = re.findall(r"(?:^  |, )(--?[a-z][\w-]*)", text, re.MULTILINE)
-        found[command] = {"options": present(options), "choices": present(filter(None, choices))}
-    return found
-
-
-def simulation_json_keys():
-    return {
-        command: present(key_paths(msgspec.json.decode(simulate(*line.split(), "--json"))))
-        for command, line in SIMULATION_RUNS.items()
-    }
-
-
 def settings(options=None, environ=None, file=os.devnull):
     """The loaded values, keyed as in the configuration file."""
     loaded = config.load(options or {}, environ or {}, Path(file), uid=1000)
@@ -113,25 +77,14 @@ def settings(options=None, environ=None, file=os.devnull):
     return tables
 
 
-def documented_names(top_names):
-    """The Python API by module, given the names of ``swarmcache``."""
-    return {
-        "swarmcache": set(top_names),
-        "swarmcache.api": set(top_names),  # as far as they are there
-        "swarmcache.errors": set(top_names),
-        "swarmcache.aio": {"Client"},
-        "swarmcache.cf": {"run_cf"},  # this and the next two for the scripts of ``install-cf``
-        "swarmcache.cli": {"run", "main"},
-    }
-
-
 def python_api():
+    """The documented part of the installed Python API, by module and name."""
     found = {}
-    for module_name, names in documented_names(swarmcache.__all__).items():
+    for module_name in documented.MODULES:
         module = importlib.import_module(module_name)
-        there = sorted(name for name in names if hasattr(module, name))
+        there = (name for name in swarmcache.__all__ if hasattr(module, name))
         found[module_name] = {name: describe(getattr(module, name)) for name in there}
-    return found
+    return documented.api_in(found)
 
 
 def describe(value):
@@ -145,8 +98,7 @@ def describe(value):
 def _describe_class(cls):
     ours = [base for base in cls.__mro__ if base.__module__.startswith("swarmcache")]
     names = {name for base in ours for name in (*vars(base), *inspect.get_annotations(base))}
-    public = sorted(name for name in names if name[0] != "_" or name in SPECIAL_METHODS)
-    found = {"members": {name: describe(getattr(cls, name, None)) for name in public}}
+    found = {"members": {name: describe(getattr(cls, name, None)) for name in sorted(names)}}
     if issubclass(cls, BaseException | str | tuple):
         found["bases"] = present(base.__name__ for base in cls.__mro__[1:])
     if dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct):

@@ -1,33 +1,25 @@
-"""Commands, options, settings and Python names of the latest release still exist."""
+"""Documented commands, options, settings and Python names of the latest release still exist."""
 
-import importlib
+import re
 import tomllib
 
 import pytest
 
-from tests.compat import interfaces
+import swarmcache
+from tests.compat import documented, interfaces
 from tests.compat.frozen import LATEST, differences, load
+from tests.support.reference import DOCS
 
 
 @pytest.mark.slow
 def test_the_entry_points_still_exist():
-    assert differences(load(LATEST, "entry_points"), interfaces.entry_points()) == []
+    old = documented.entry_points_in(load(LATEST, "entry_points"))
+
+    assert differences(old, interfaces.entry_points()) == []
 
 
 def test_commands_keep_their_options():
     assert differences(load(LATEST, "commands"), interfaces.commands()) == []
-
-
-@pytest.mark.slow
-def test_simulations_keep_their_commands_and_options():
-    assert differences(load(LATEST, "simulations"), interfaces.simulation_commands()) == []
-
-
-@pytest.mark.slow
-def test_simulations_keep_their_json_keys():
-    old = load(LATEST, "simulation_json_keys")
-
-    assert differences(old, interfaces.simulation_json_keys()) == []
 
 
 def test_the_old_configuration_file_gives_the_same_values(release):
@@ -66,25 +58,25 @@ def new_required_parameters(old, new, where):
     return found
 
 
-def released_api():
-    """The documented names in the fixture, which may also have names that are now internal."""
-    frozen = load(LATEST, "python_api")
-    return {
-        module: {name: old for name, old in frozen[module].items() if name in names}
-        for module, names in interfaces.documented_names(frozen["swarmcache"]).items()
-    }
-
-
 def test_python_names_and_parameters_still_exist():
-    found = []
-    for module_name, names in released_api().items():
-        module = importlib.import_module(module_name)
-        for name, old in names.items():
-            where = f"{module_name}.{name}"
-            if not hasattr(module, name):
-                found.append(f"{where} is missing")
-                continue
-            new = interfaces.describe(getattr(module, name))
-            found += differences(old, new, where) + new_required_parameters(old, new, where)
+    old, new = documented.api_in(load(LATEST, "python_api")), interfaces.python_api()
+
+    found = differences(old, new)
+    for module, names in old.items():
+        for name, described in names.items():
+            current = new[module].get(name, {})
+            found += new_required_parameters(described, current, f"{module}.{name}")
 
     assert found == []
+
+
+def test_the_frozen_python_names_are_those_of_the_manual():
+    """``test_docs.py`` checks that the manual has all of ``__all__``."""
+    page = (DOCS / "reference/python-api.md").read_text()
+    section = page.partition("### Classes\n")[2].partition("\n#")[0]
+    rows = re.findall(r"(?m)^\| `(\w+)` \| (.*?) \|", section)
+
+    in_manual = {name: set(re.findall(r"`(\w+)(?:\(\))?`", members)) for name, members in rows}
+
+    assert in_manual == documented.MEMBERS
+    assert set(swarmcache.__all__) == documented.MODULES["swarmcache"]
