@@ -136,7 +136,7 @@ class _CheckedRun(Run):
             error = next((each for node in cluster.live() for each in self._errors(node)), None)
             right_since_s = cluster.now_s if error else max(right_since_s, self._changed_s)
             in_time = right_since_s <= self._faults_end_s + SETTLE_MAX_S
-            self._require("truth known in time", in_time, error or "members still come and go")
+            self._require("converged in time", in_time, error or "members still come and go")
 
     def _rest(self) -> None:
         """Check that traffic is low, and that each node contacts at most one dead node."""
@@ -147,7 +147,9 @@ class _CheckedRun(Run):
         self._require("quiet at rest", sent <= REST_MAX_BYTES_PER_S, f"{sent:.0f} B/s are sent")
         count = cluster.datagrams_to_the_dead - before
         few = count <= GREETING_DATAGRAMS * len(cluster.live())
-        self._require("the dead left alone", few, f"{count} datagrams go to nodes that are gone")
+        self._require(
+            "dead nodes rarely contacted", few, f"{count} datagrams go to nodes that are gone"
+        )
 
     def changed(self, node: GossipNode, change: MembersChanged) -> None:
         self._changed_s = self.cluster.now_s
@@ -156,7 +158,7 @@ class _CheckedRun(Run):
         reported.difference_update(change.dead)
         for name in change.dead:
             excused = self._may_declare_dead(node, self.cluster.by_name[name])
-            self._require("nobody buried alive", excused, f"{node.name} takes {name} for dead")
+            self._require("no false deaths", excused, f"{node.name} takes {name} for dead")
 
     def _may_declare_dead(self, node: GossipNode, other: GossipNode) -> bool:
         nodes, now_s = self.cluster.nodes, self.cluster.now_s

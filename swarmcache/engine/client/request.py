@@ -27,7 +27,7 @@ from swarmcache.values.locations import DATA_VARIABLE
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from swarmcache.directories.views.client.follower import Follower
     from swarmcache.engine.client.answers import OnProgress
@@ -100,19 +100,13 @@ class Request:
         """
         return None if self.end_s is None else self.end_s - self.spare_s - time.monotonic()
 
-    def exchanges(
-        self,
-        trees: Mapping[bytes, bytes] | None = None,
-        *,
-        streamed: bool = False,
-        defers: bool = False,
-    ) -> Exchanges:
+    def exchanges(self, *, streamed: bool = False, defers: bool = False) -> Exchanges:
         """Prepare the conversations with the daemon that request each path as a file.
 
         With ``defers``, the answers must pass through a ``SiblingCheck``.
         """
         hold = None if streamed else self.hold
-        arguments = (self.connections, self.paths, self.left_s(), self.on_progress, trees)
+        arguments = (self.connections, self.paths, self.left_s(), self.on_progress)
         return Exchanges(
             *arguments, streamed=streamed, hold=hold, began_ns=self.began_ns, defers=defers
         )
@@ -272,9 +266,9 @@ def holding(request: Request, stage: Stage) -> Iterator[Answer]:
         yield from stage(held)
 
 
-def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:
-    """Request each path as a file, for a ``SiblingCheck``. ``trees``: see ``get_all``."""
-    return in_time(request, lambda each: each.exchanges(trees, defers=True).run())
+def get_files(request: Request) -> Iterator[Answer]:
+    """Request each path as a file, for a ``SiblingCheck``."""
+    return in_time(request, lambda each: each.exchanges(defers=True).run())
 
 
 def in_time(request: Request, stage: Stage) -> Iterator[Answer]:
