@@ -5,11 +5,11 @@ PYTHON ?= python3
 # Debian packages for the cluster tests and benchmarks. RETURNN needs the compiler.
 BOX_PACKAGES = acl chromium e2fsprogs fuse3 g++ iproute2 libfuse3-dev munge openssh-sftp-server \
     pkg-config prometheus python3-dev slurm-client slurmctld slurmd sshfs systemd xfsprogs \
-    libopenmpi-dev openmpi-bin openssh-client fish man-db rsync zsh \
+    libopenmpi-dev openmpi-bin openssh-client openssh-server git fish man-db rsync zsh \
     bwa samtools bzip2 libarchive-tools p7zip-full unzip xz-utils zip zstd
 BOX_COMMANDS = c++ chromium setfacl fusermount3 ip mkfs.ext4 mkfs.xfs munged sbatch slurmctld \
     slurmd sshfs prometheus promtool systemd-analyze tc 7z bsdtar bzip2 unzip xz zip zstd bwa samtools \
-    mpicc mpirun ssh fish man rsync zsh
+    mpicc mpirun ssh sshd git fish man rsync zsh
 # conda-forge builds Python against old C headers. These are its oldest build that swarmcache
 # allows, and the newest supported version.
 CONDA_PYTHONS = 3.11.0 3.15

@@ -1,4 +1,4 @@
-"""`run` with real MPICH, Open MPI and Apptainer, and with stand-ins for Flux and HTCondor."""
+"""`run` with real MPICH, Open MPI, OpenSSH and Apptainer, and stand-ins for Flux and HTCondor."""
 
 import os
 import re
@@ -11,6 +11,7 @@ import pytest
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S, UID
 from tests.support.patient_command import PATIENT
+from tests.support.run.openssh import openssh
 from tests.support.run.run_site import SCRATCH, SSHD, site_with
 from tests.support.tools import installed
 
@@ -117,6 +118,22 @@ def test_all_ranks_read_the_copies_and_each_others_memory(site, file, package):
 
     assert found == [*["node1=copy"] * 2, *["node2=copy"] * 2]
     assert BYPASS not in said and site.box.file_server.bytes_read(file) == 2 << 20
+
+
+def test_remote_ranks_read_the_copies_through_real_openssh(site, file):
+    launchers = [
+        f"{from_conda('mpich', 'mpiexec')} {MPICH}",
+        f"{from_conda('openmpi', 'mpiexec')} {OPEN_MPI}",
+        f"{installed('mpirun')} {OPEN_MPI}",
+    ]
+    script = "; ".join(f"{launcher} -n 3 probe" for launcher in launchers)
+    command = f"swarmcache run --mount {file} -- sh -ec '{script}'"
+
+    with openssh(site, site.box.nodes[1]) as ssh:
+        found, said = pbs_job(site, f"PATH={ssh.directory}:$PATH {command}")
+
+    assert found == [*["node1=copy"] * 6, *["node2=copy"] * 3], said
+    assert ssh.login_count() > len(launchers)  # the agent logs in too
 
 
 @pytest.mark.parametrize("package", ["openmpi", "debian"])
