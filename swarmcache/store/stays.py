@@ -1,23 +1,24 @@
-"""Answers why a copy stays in the cache, for eviction, commands and messages alike.
+"""Gathers the pins, claims, holds and ages of a disk's copies, and asks ``why_it_stays``.
 
 Example: Ann's job has got a file, and Bob's request needs its room. The evictor asks ``Stays.why``,
-and gets ``Reason.CLAIMED`` with Ann's job. Bob's refusal and ``ls`` then give the same reason.
+and gets ``Use.CLAIMED`` with Ann's job. Bob's refusal and ``ls`` then give the same reason.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Set
-from enum import IntEnum
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Container, Sequence, Set
+from functools import cache
 
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.store.directories.protection import Protection
 from swarmcache.store.directories.registry import Registry
-from swarmcache.store.index.rows import ListedReplica
+from swarmcache.store.index.rows import ListedReplica, Occupant
+from swarmcache.store.logic.reasons import Stay, why_it_stays
 from swarmcache.store.records.record import CachedDirectory, Record
+from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, DirectoryId, as_version_ids
-from swarmcache.values.usage import Use
 
 # Whether the claim of a user's job on a key gives way.
 Waiver = Callable[[User, Job, bytes], bool]
@@ -25,60 +26,6 @@ Waiver = Callable[[User, Job, bytes], bool]
 
 def no_waiver(user: User, job: Job, key: bytes) -> bool:
     return False
-
-
-class Reason(IntEnum):
-    """What keeps a copy. If several reasons apply, the highest is reported."""
-
-    NONE = 0
-    PART = 1  # of a directory, or of a request that is under way
-    YOUNG = 2
-    IN_USE = 3
-    HELD = 4
-    CLAIMED = 5
-    PINNED = 6
-
-
-USES = {
-    Reason.NONE: Use.IDLE,
-    Reason.PART: Use.IN_USE,
-    Reason.YOUNG: Use.YOUNG,
-    Reason.IN_USE: Use.IN_USE,
-    Reason.HELD: Use.HELD,
-    Reason.CLAIMED: Use.CLAIMED,
-    Reason.PINNED: Use.PINNED,
-}
-
-
-class Stay(NamedTuple):
-    """All that keeps one copy. ``pinned_by`` has uids, and ``claimed_by`` running jobs."""
-
-    reasons: Set[Reason] = frozenset()
-    pinned_by: Set[int] = frozenset()
-    held_by: Set[Job] = frozenset()
-    claimed_by: Set[Job] = frozenset()
-
-    @property
-    def reason(self) -> Reason:
-        return max(self.reasons, default=Reason.NONE)
-
-    def allows_removal(self, *, force: bool = False) -> bool:
-        """``force`` overrides pins and claims."""
-        return self.reasons <= ({Reason.PINNED, Reason.CLAIMED} if force else set())
-
-    def of(self, uid: int) -> Stay:
-        """What keeps one user's link. Use and age count, since they are known only per file."""
-        pinned_by = self.pinned_by & {uid}
-        held_by = {job for job in self.held_by if job.uid == uid}
-        claimed_by = {job for job in self.claimed_by if job.uid == uid}
-        of_others = {
-            Reason.PART: True,
-            Reason.HELD: self.held_by and not held_by,
-            Reason.CLAIMED: not claimed_by,
-            Reason.PINNED: not pinned_by,
-        }
-        reasons = {reason for reason in self.reasons if not of_others.get(reason)}
-        return Stay(reasons, pinned_by, held_by, claimed_by)
 
 
 class Stays:
@@ -129,17 +76,40 @@ class Stays:
                 through = (claims.get(it.directory_id, ()) for it in holders[version_id])
                 claimed_by = (claimants[key] & running).union(*through)
 
-            held_by = set(self._store.hooks.holders.get(key, ()))
-            applying = {
-                Reason.PART: is_part,
-                Reason.YOUNG: used_s > newest_s,
-                Reason.IN_USE: key in in_use,
-                Reason.HELD: held_by or (cached and is_part),
-                Reason.CLAIMED: claimed_by,
-                Reason.PINNED: pinned_by,
-            }
-            reasons = {reason for reason, applies in applying.items() if applies}
-            stays[key] = Stay(reasons, pinned_by, set(filter(None, held_by)), claimed_by)
+            stays[key] = why_it_stays(
+                pinned_by=pinned_by,
+                claimed_by=claimed_by,
+                holders=set(self._store.hooks.holders.get(key, ())),
+                is_directory=cached is not None,
+                is_in_use=key in in_use,
+                is_young=used_s > newest_s,
+                is_part=is_part,
+            )
+        return stays
+
+    def why_of_rows(
+        self, rows: Sequence[Occupant], in_use: Container[CopyId], held: Container[CopyId]
+    ) -> list[Stay]:
+        """``why`` for a page of the index, ten times as fast. Slow. Raises LocalError.
+
+        Most rows have all the facts, apart from the jobs behind a claim. Only the rest are looked
+        up: those that are pinned or ``held``, or are claimed and have several users. So the caller
+        adds what keeps a large file's directories.
+        """
+        unclear = (
+            row.version_id
+            for row in rows
+            if row.is_pinned or row.version_id in held or (row.is_marked and len(row.users) > 1)
+        )
+        looked_up: dict[CopyId, Stay] = {}
+        for batch in batches(unclear, FILES_MAX):
+            looked_up |= self.why(batch, in_use)
+
+        stays = []
+        for row in rows:
+            key = row.version_id
+            is_young = max(row.last_used_s, self._store.uses.used_s(key)) > self._newest_s
+            stays.append(looked_up.get(key) or _of_row(row.is_marked, key in in_use, is_young))
         return stays
 
     def is_claimed(self, record: Record) -> bool:
@@ -171,3 +141,8 @@ class Stays:
             for job in disk.claims.running_among({job for its, job in every if its is disk})
         }
         return {key: {job for _, job in pairs & running} for key, pairs in found.items()}
+
+
+@cache  # there are eight answers for a million rows
+def _of_row(is_marked: bool, is_in_use: bool, is_young: bool) -> Stay:
+    return why_it_stays(is_marked=is_marked, is_in_use=is_in_use, is_young=is_young)

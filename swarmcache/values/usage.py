@@ -10,7 +10,11 @@ from swarmcache.values.units import rounded_size
 
 
 class Use(StrEnum):
-    """Why bytes are in a cache. Of those that apply to a copy, the first counts."""
+    """Why bytes are in a cache.
+
+    ``why_it_stays`` gives a copy one of the first five, or ``IDLE``. The others are for what lies
+    beside the copies.
+    """
 
     PINNED = "pinned"
     CLAIMED = "claimed"  # a running job has got the copy

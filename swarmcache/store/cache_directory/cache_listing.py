@@ -21,7 +21,8 @@ from swarmcache.engine.wire.snapshot import is_synthetic
 from swarmcache.store.directories.registry import Registry
 from swarmcache.store.eviction.remover import Remover
 from swarmcache.store.index.rows import ListedReplica, Replica, Surveyed
-from swarmcache.store.stays import Reason, Stay, Stays
+from swarmcache.store.logic.reasons import Stay
+from swarmcache.store.stays import Stays
 from swarmcache.values.ids import CopyId, DirectoryId, VersionId, as_version_ids
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.usage import Use
@@ -115,7 +116,7 @@ def _cause(stay: Stay, user: User | None, *, force: bool) -> tuple[Use, str] | N
         return Use.PINNED, ""
     if stay.claimed_by and not force:
         return Use.CLAIMED, first(stay.claimed_by)
-    if Reason.HELD in stay.reasons:
+    if Use.HELD in stay.reasons:
         return Use.HELD, first(stay.held_by)
     return None
 

@@ -96,7 +96,7 @@ class Readers:
             path = (files.link_text(path) or path).removeprefix(disk.replicas.tree.directory(user))
             version_id = disk.editor.replica_at(path, files.status(path))
         if disk.replicas.hooks.job_start_s is not None:  # a job's own cache has no claims
-            return bool(version_id and self._stays.why([version_id])[version_id].reasons)
+            return bool(version_id and self._stays.why([version_id])[version_id].is_kept)
         claimants = (disk.claims.jobs_on([user.uid], key) for key in disk.claim_keys(user, path))
         return any(map(self._any_runs, claimants))
 
@@ -117,7 +117,7 @@ class Readers:
             disk, key = self._disk, cached.record.directory_id
             self._wanted[cached] = bool(
                 disk.claims.jobs_on([self._user.uid], cached.record.claim_key)
-                or self._stays.why([key])[key].reasons
+                or self._stays.why([key])[key].is_kept
                 or disk.in_use([key])
             )
         return self._wanted[cached]

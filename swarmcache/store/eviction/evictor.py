@@ -39,7 +39,7 @@ from swarmcache.store.logic.eviction import Candidate
 from swarmcache.store.records.record import CachedDirectory, copies_for
 from swarmcache.store.replicas.claims import has_original
 from swarmcache.store.room.space import Demand, Measure
-from swarmcache.store.stays import Reason, Stays
+from swarmcache.store.stays import Stays
 from swarmcache.system.files.in_use import FILES_MAX
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, DirectoryId, VersionId, as_version_ids
@@ -474,7 +474,7 @@ class Estimates:
         newest_s = max(self._store.newest_evictable_s(), record.used_s)
         stays = Stays(self._registry, newest_s, lambda _user, _job, key: key == record.claim_key)
         why, in_trees = stays.why(unshared), self._store.kept_by_trees(unshared)
-        free = [key for key in unshared if why[key].reasons <= {Reason.PART}]
+        free = [key for key in unshared if not why[key].reasons]
         replicas = self._index.find_all([key for key in free if key not in in_trees])
         return summary.own_bytes + sum(replica.stored_bytes for replica in replicas.values())
 

@@ -15,7 +15,8 @@ from typing import NamedTuple
 from swarmcache.engine.logic.claims import Job
 from swarmcache.store.directories.registry import Registry
 from swarmcache.store.index.cache_index import CacheIndex
-from swarmcache.store.stays import USES, Reason, Stays, Waiver
+from swarmcache.store.logic.reasons import Stay
+from swarmcache.store.stays import Stays, Waiver
 from swarmcache.system.files.in_use import FILES_MAX
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, as_version_ids
@@ -93,47 +94,46 @@ def _add_up(disk: Registry, question: Question) -> KeptDirectories:
     owned = (it for it in disk.all() if question.owner in ("", it.record.user.name))
     copies = {cached.directory_id: cached for cached in owned}
     stays = Stays(disk, question.newest_s, question.waiver).why(copies, question.in_use)
-    ranks: dict[CopyId, float] = {key: stay.reason for key, stay in stays.items()}
+    ranks: dict[CopyId, float] = {key: stay.rank for key, stay in stays.items()}
     records = [cached.record for cached in copies.values()]
     charges = disk.charges.of(records, lambda key: ranks.get(key, math.inf))
 
     sizes: Counter[Use] = Counter()
     claimed_bytes: Counter[Job] = Counter()
     pinned_bytes: Counter[int] = Counter()
-    reasons: dict[CopyId, Reason] = {}
+    of_large_files: dict[CopyId, Stay] = {}
     for (directory_id, cached), size in zip(copies.items(), charges, strict=True):
         stay, record = stays[directory_id], cached.record
-        reason, added_bytes = stay.reason, min(record.added_bytes, size.size_bytes)
-        if reason:
-            sizes[USES[reason]] += size.size_bytes - added_bytes
+        added_bytes = min(record.added_bytes, size.size_bytes)
+        if stay.is_kept:
+            sizes[stay.reason] += size.size_bytes - added_bytes
             sizes[Use.ADDED] += added_bytes
         whole_bytes = size.size_bytes + record.large_bytes - added_bytes
-        for job in stay.claimed_by if reason is Reason.CLAIMED else ():
+        for job in stay.claimed_by if stay.reason is Use.CLAIMED else ():
             claimed_bytes[job] += whole_bytes
         if len(stay.pinned_by) == 1:
             (uid,) = stay.pinned_by
             pinned_bytes[uid] += whole_bytes
         for version_id in list(cached.kept):
-            reasons[version_id] = max(reason, reasons.get(version_id, reason))
+            if stay.rank >= of_large_files.get(version_id, stay).rank:
+                of_large_files[version_id] = stay
 
-    sizes.update(moved_bytes(disk.replicas.index, reasons, question.newest_s))
-    return KeptDirectories(sizes, claimed_bytes, pinned_bytes, reasons.keys())
+    sizes.update(moved_bytes(disk.replicas.index, of_large_files, question.newest_s))
+    return KeptDirectories(sizes, claimed_bytes, pinned_bytes, of_large_files.keys())
 
 
-def moved_bytes(
-    index: CacheIndex, reasons: Mapping[CopyId, Reason], newest_s: float
-) -> Counter[Use]:
-    """What changes in the sums of the index if these replicas count under these reasons.
+def moved_bytes(index: CacheIndex, stays: Mapping[CopyId, Stay], newest_s: float) -> Counter[Use]:
+    """What changes in the sums of the index if these replicas count under these stays.
 
     Those that are pinned or marked have a higher reason. The others no longer count as young.
     """
     sizes: Counter[Use] = Counter()
-    with_reason = (key for key, reason in reasons.items() if reason)
-    for batch in batches(as_version_ids(with_reason), FILES_MAX):
+    kept = (key for key, stay in stays.items() if stay.is_kept)
+    for batch in batches(as_version_ids(kept), FILES_MAX):
         counted = index.wanted(batch, math.inf)
         for version_id, replica in index.find_all(batch).items():
             if version_id not in counted:
-                sizes[USES[reasons[version_id]]] += replica.stored_bytes
+                sizes[stays[version_id].reason] += replica.stored_bytes
                 if replica.last_used_s > newest_s:
                     sizes[Use.YOUNG] -= replica.stored_bytes
     return sizes

@@ -32,10 +32,11 @@ from swarmcache.store.eviction.victims import note_use
 from swarmcache.store.index.rows import Replica
 from swarmcache.store.records.record import CachedDirectory, PostponedRemoval, copies_for
 from swarmcache.store.room.space import Demand, Measure
-from swarmcache.store.stays import Reason, Stays, Waiver, no_waiver
+from swarmcache.store.stays import Stays, Waiver, no_waiver
 from swarmcache.system.files.in_use import FILES_MAX
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, DirectoryId, VersionId
+from swarmcache.values.usage import Use
 
 log = logging.getLogger(__name__)
 
@@ -182,7 +183,7 @@ class Remover:
         newest_s = self._store.newest_evictable_s()
         stays = Stays(self._registry, newest_s, waiver).why(directory_ids)
         if any(
-            stay.reasons or not self._registry.get(DirectoryId(key)) for key, stay in stays.items()
+            stay.is_kept or not self._registry.get(DirectoryId(key)) for key, stay in stays.items()
         ):
             return False
         if len(self.directories.without_used(directory_ids)) < len(directory_ids):
@@ -242,7 +243,7 @@ class Remover:
             charged = self._index.charged(version_ids)
             version_ids = [key for key in version_ids if goal.limited in charged.get(key, ())]
         stays = Stays(self._registry, math.inf, goal.waiver).why(version_ids)
-        return self._index.find_all([key for key in version_ids if not stays[key].reasons])
+        return self._index.find_all([key for key in version_ids if not stays[key].is_kept])
 
     def log_replicas(self, evicted: Iterable[Replica], goal: Goal, used_s: float = 0.0) -> None:
         """Count replicas in the eviction log, if they were evicted for space.
@@ -283,7 +284,7 @@ class Remover:
 
         used_s = self._uses.used_s(version_id)
         stay = Stays(self._registry, newest_s, waiver).why([version_id])[version_id]
-        if stay.reason > Reason.PART:
+        if stay.reasons:  # a mere part may lose the link of a user whose directories lack it
             return None
         if goal.spares_prefetched:  # no job holds it, so the uid does not matter
             return self._give_up(User(-1, name), version_id, used_s)
@@ -334,9 +335,7 @@ class Remover:
                 ]
                 stays = Stays(self._registry, newest_s, goal.waiver).why(leaving)
                 # A request that has come meanwhile holds the replica, and waits for its end.
-                kept = (
-                    {Reason.YOUNG} if goal.force else {Reason.YOUNG, Reason.CLAIMED, Reason.PINNED}
-                )
+                kept = {Use.YOUNG} if goal.force else {Use.YOUNG, Use.CLAIMED, Use.PINNED}
                 protected = {key for key, stay in stays.items() if kept & stay.reasons}
                 if if_outdated:
                     with self._store.lock:  # waits for a lookup that is making a link

@@ -35,10 +35,11 @@ from swarmcache.store.eviction.kept_directories import (
 )
 from swarmcache.store.index.cache_index import CacheIndex
 from swarmcache.store.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
+from swarmcache.store.logic.reasons import why_it_stays
 from swarmcache.store.records.record import Record
 from swarmcache.store.replicas.replica_store import ReplicaStore
 from swarmcache.store.room.space import Measure
-from swarmcache.store.stays import Reason, Stays, Waiver, no_waiver
+from swarmcache.store.stays import Stays, Waiver, no_waiver
 from swarmcache.store.views.view import tops_of_views
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.system.files.in_use import FILES_MAX
@@ -205,12 +206,13 @@ class Search:
         # The other old replicas stay if they were found open, or for a hold.
         held = self.old_held(old_count, but=directories.replicas, newest_s=newest_s)
         others = self._in_use.union(held if not owner else self._charged_to(owner, held))
-        reasons = {
-            key: Reason.HELD if key in self._store.hooks.holders else Reason.IN_USE
+        holders = self._store.hooks.holders
+        stays = {
+            key: why_it_stays(holders=set(holders.get(key, ())), is_in_use=True)
             for key in others
             if key not in directories.replicas
         }
-        sizes.update(moved_bytes(self._index, reasons, newest_s))
+        sizes.update(moved_bytes(self._index, stays, newest_s))
         own_pinned_bytes = self._pinned_only_by(user, directories) if sizes[Use.PINNED] else 0
         return Kept(sizes + self._beside_copies(owner), own_claimed_bytes, own_pinned_bytes)
 
@@ -316,9 +318,9 @@ class Search:
             )
 
             asked = [victim.copy_id for victim in victims if victim.copy_id not in unused]
-            if kept := [key for key, stay in stays.why(asked).items() if stay.reasons]:
+            if kept := [key for key, stay in stays.why(asked).items() if stay.is_kept]:
                 # The others too, or many claims without a mark would take a round each.
-                kept += [key for key, stay in stays.why(candidates).items() if stay.reasons]
+                kept += [key for key, stay in stays.why(candidates).items() if stay.is_kept]
             elif not (kept := self._used_among(asked, look)):
                 return victims
             else:

@@ -9,6 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cache
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -19,14 +20,23 @@ from swarmcache.engine.wire.snapshot import Kind, is_synthetic
 from swarmcache.store.cache_directory.cache_dir import CacheDir
 from swarmcache.store.cache_directory.cache_listing import pin_owner_name
 from swarmcache.store.index.rows import ListedReplica
+from swarmcache.store.logic.reasons import Stay
 from swarmcache.store.node.catalog import Selected, is_wanted, select
 from swarmcache.store.node.disk_set import DiskSet
 from swarmcache.store.records.record import LargeFile, Record, Scope
-from swarmcache.store.stays import USES, Reason, Stay, Stays
+from swarmcache.store.stays import Stays
 from swarmcache.values.ids import CopyId, VersionId, as_version_ids
 from swarmcache.values.paths import is_within
+from swarmcache.values.usage import Use
 
-Keeping = tuple[Reason, str, str]  # with the names of a user and of a job
+
+class Keeping(NamedTuple):
+    """Why a copy stays for one user. Sorts by ``Stay.rank``."""
+
+    rank: int
+    user: str
+    job: str
+    reason: Use
 
 
 def matcher(paths: Sequence[bytes]) -> Callable[[bytes], bool]:
@@ -202,17 +212,15 @@ class Survey:
     def _listed(self, keeping: Iterable[Keeping]) -> list[ReplicaUser]:
         """The selected users, each with the highest of their reasons."""
         selected = self._query.users
-        highest = {
-            user: ReplicaUser(user, USES[reason], job) for reason, user, job in sorted(keeping)
-        }
+        highest = {it.user: ReplicaUser(it.user, it.reason, it.job) for it in sorted(keeping)}
         return [each for each in highest.values() if not selected or each.user in selected]
 
 
 def _kept_for(user: User, stay: Stay) -> Keeping:
     """The highest reason of a stay, with a job only if it is one of the user's."""
     own = stay.of(user.uid)
-    jobs = {Reason.CLAIMED: own.claimed_by, Reason.HELD: own.held_by}.get(stay.reason)
-    return stay.reason, user.name, str(min(jobs)) if jobs else ""
+    jobs = {Use.CLAIMED: own.claimed_by, Use.HELD: own.held_by}.get(stay.reason)
+    return Keeping(stay.rank, user.name, str(min(jobs)) if jobs else "", stay.reason)
 
 
 def _beyond(keeping: list[Keeping], of_directories: list[Keeping] | None) -> list[Keeping]:
@@ -220,12 +228,9 @@ def _beyond(keeping: list[Keeping], of_directories: list[Keeping] | None) -> lis
 
     That is another user, or a hold, claim or pin of the file that is stronger than theirs.
     """
-    told = {user: max(reason, Reason.IN_USE) for reason, user, _ in sorted(of_directories or ())}
-    return [
-        (reason, user, job)
-        for reason, user, job in keeping
-        if user not in told or reason > told[user]
-    ]
+    in_use_rank = Stay({Use.IN_USE}).rank
+    told = {it.user: max(it.rank, in_use_rank) for it in sorted(of_directories or ())}
+    return [it for it in keeping if it.user not in told or it.rank > told[it.user]]
 
 
 def _archive_of(record: Record) -> bytes | None:

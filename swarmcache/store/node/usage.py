@@ -17,18 +17,18 @@ from swarmcache.store.cache_directory.cache_dir import CacheDir
 from swarmcache.store.directories.protection import ProcessScans
 from swarmcache.store.eviction.victims import IdlePartials
 from swarmcache.store.index.rows import Occupant
+from swarmcache.store.logic.reasons import Stay
 from swarmcache.store.node.disk_set import DiskSet
 from swarmcache.store.room.space import allocated_bytes
-from swarmcache.store.stays import USES, Reason, Stay, Stays
+from swarmcache.store.stays import Stays
 from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY, disk_errors
-from swarmcache.system.files.in_use import FILES_MAX, OpenFiles
-from swarmcache.values.batches import batches
-from swarmcache.values.ids import CopyId, VersionId
+from swarmcache.system.files.in_use import OpenFiles
+from swarmcache.values.ids import VersionId
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.usage import UsageByUser, Use
 
-Keeper = tuple[Reason, str]  # with the name of a user
+Keepers = tuple[Stay, Collection[str]]  # with the names of the users for whom it counts
 
 
 class Sightings:
@@ -92,7 +92,7 @@ class _Tally:
         self.usage = UsageByUser()
         self._sightings = sightings
         self._disks = disks
-        self._through_directories: dict[VersionId, list[Keeper]] = defaultdict(list)
+        self._through_directories: dict[VersionId, list[Keepers]] = defaultdict(list)
 
     def add_directories(self, disk: CacheDir) -> None:
         registry = disk.registry
@@ -106,56 +106,36 @@ class _Tally:
             if (cached := copies.get(summary.directory_id)) is None:
                 continue
             stay = stays[summary.directory_id]
-            reason = stay.reason
             users = _keeping_users(stay) or {summary.user}
-            added_bytes = summary.added_bytes if reason else 0
+            added_bytes = summary.added_bytes if stay.is_kept else 0
             self.usage[summary.user, Use.ADDED] += added_bytes
 
             is_unfinished = cached.busy and not cached.record.is_finished
-            use = Use.UNFINISHED if is_unfinished else USES[reason]
+            use = Use.UNFINISHED if is_unfinished else stay.reason
             self._share(users, use, summary.own_bytes - added_bytes)
             for version_id in list(cached.kept):
-                self._through_directories[version_id] += [(reason, user) for user in users]
+                self._through_directories[version_id].append((stay, users))
 
         for trashed in registry.trash.copies():
             self.usage[trashed.record.user.name, Use.IDLE] += trashed.left.size_bytes
 
     def add_replicas(self, disk: CacheDir) -> None:
-        newest_s = disk.store.newest_evictable_s()
-        stays = Stays(disk.registry, newest_s)
+        stays = Stays(disk.registry, disk.store.newest_evictable_s())
         held = set(disk.store.uses.all_held()) - self._through_directories.keys()
         held |= disk.store.hooks.holders.keys()
 
         for page in disk.index.occupants():
-            # For most rows, the index tells all that ``Stays`` would, and ten times as fast.
-            unclear = [
-                row.version_id
-                for row in page
-                if row.is_pinned or row.version_id in held or (row.is_marked and len(row.users) > 1)
-            ]
-            known: dict[CopyId, Stay] = {}
-            for batch in batches(unclear, FILES_MAX):
-                known |= stays.why(batch)
             unclaimed = (row for row in page if not row.is_marked)  # a claim ranks above use
             files = ((row.version_id, row.inode, row.created_s) for row in unclaimed)
             opened = self._disks.opened(disk, files, self._sightings.open_files)
+            for row, stay in zip(page, stays.why_of_rows(page, opened, held), strict=True):
+                self._add_replica(row, stay)
 
-            for row in page:
-                used_s = max(row.last_used_s, disk.store.uses.used_s(row.version_id))
-                reason = Reason.YOUNG if used_s > newest_s else Reason.NONE
-                reason = Reason.IN_USE if row.version_id in opened else reason
-                users: Collection[str] = row.users
-                if stay := known.get(row.version_id):
-                    reason, users = max(reason, stay.reason), _keeping_users(stay) or users
-                elif row.is_marked:
-                    reason = Reason.CLAIMED
-                self._add_replica(row, [(reason, user) for user in users])
-
-    def _add_replica(self, row: Occupant, keepers: list[Keeper]) -> None:
-        keepers += self._through_directories.get(row.version_id, ())
-        top_reason, _ = max(keepers)
-        users = {user for reason, user in keepers if reason is top_reason and user}
-        self._share(users or {""}, USES[top_reason], row.stored_bytes)
+    def _add_replica(self, row: Occupant, stay: Stay) -> None:
+        users: Collection[str] = _keeping_users(stay) or row.users
+        if of_directories := self._through_directories.get(row.version_id):
+            stay, users = _strongest([(stay, users), *of_directories])
+        self._share(set(filter(None, users)) or {""}, stay.reason, row.stored_bytes)
 
     def _share(self, users: Collection[str], use: Use, size_bytes: int) -> None:
         for user in users:
@@ -179,8 +159,16 @@ class _Tally:
                 self.usage["", Use.OVERHEAD] += _entries_bytes(fd)
 
 
+def _strongest(keepers: Collection[Keepers]) -> Keepers:
+    """The stay with the highest rank, and the users of all that have this rank."""
+    top = max((stay for stay, _ in keepers), key=lambda stay: stay.rank)
+    return top, [user for stay, users in keepers if stay.rank == top.rank for user in users]
+
+
 def _keeping_users(stay: Stay) -> set[str]:
-    """The users who cause the highest reason, if it has any. The site list is no user: ""."""
+    """The users who cause the strongest reason, if it has any. The site list is no user: ""."""
+    if not (stay.pinned_by or stay.claimed_by or stay.held_by):
+        return set()
     uids = stay.pinned_by or {job.uid for job in stay.claimed_by or stay.held_by}
     return {user_name(uid) if uid < OWNER_MIN else "" for uid in uids}
 

@@ -11,7 +11,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.logic.pin_owners import OWNER_MIN
 from swarmcache.engine.wire.local import Keeper
-from swarmcache.store.stays import USES, Reason, Stay
+from swarmcache.store.logic.reasons import Stay
 from swarmcache.system import procfs
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.usage import Use
@@ -33,7 +33,7 @@ def with_directories(stay: Stay, directories: Iterable[Stay]) -> Stay:
 
 def reason_of(stay: Stay) -> Use:
     """Being a part of a directory is no reason: the file goes with that."""
-    return USES[max(stay.reasons - {Reason.PART}, default=Reason.NONE)]
+    return stay.reason if stay.reasons else Use.IDLE
 
 
 def keepers_of(

@@ -18,8 +18,9 @@ from swarmcache.disk import Cache
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.store.index.rows import Replica
+from swarmcache.store.logic.reasons import Stay
 from swarmcache.store.node.catalog import Selected
-from swarmcache.store.stays import Stay, Stays, Waiver
+from swarmcache.store.stays import Stays, Waiver
 from swarmcache.values.ids import CopyId
 
 

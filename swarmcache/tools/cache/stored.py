@@ -24,9 +24,9 @@ from swarmcache.store.directories.mounted import MountedCopy
 from swarmcache.store.directories.scrub import Verdict
 from swarmcache.store.eviction.remover import postpone_removal
 from swarmcache.store.index.rows import USERS_MAX, ListedReplica
+from swarmcache.store.logic.reasons import Stay
 from swarmcache.store.node.catalog import Selected, SmallFiles
 from swarmcache.store.records.record import Scope
-from swarmcache.store.stays import Reason, Stay
 from swarmcache.tools.cache.keepers import keepers_of, reason_of, with_directories
 from swarmcache.tools.cache.other_jobs import OtherJobs
 from swarmcache.values.batches import batches
@@ -313,7 +313,7 @@ class _State(NamedTuple):
 
 def _is_in_use(stay: Stay) -> bool:
     """What ``ls`` calls so: a process uses the copy, or a client holds it."""
-    return bool(stay.reasons & {Reason.IN_USE, Reason.HELD})
+    return bool(stay.reasons & {Use.IN_USE, Use.HELD})
 
 
 def _last_used_s(entry: ListedReplica) -> float:

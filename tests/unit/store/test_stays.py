@@ -10,9 +10,10 @@ import pytest
 from swarmcache.engine.logic.claims import Asker, Job
 from swarmcache.errors import NoSpace
 from swarmcache.store.index.claim_marks import ClaimMarks
+from swarmcache.store.logic.reasons import Stay
 from swarmcache.store.replicas.claims import Claims
-from swarmcache.store.stays import Reason, Stay
 from swarmcache.values.locations import BUCKETS_ROOT
+from swarmcache.values.usage import Use
 from tests.support.directories.cached_trees import Tree, content, open_cache, store, version_of
 from tests.support.disk_helpers import CHUNK_BYTES, ME, User, a_file, make_old, publish
 from tests.support.store.eviction import SIZE_BYTES, begin, here, small_cache
@@ -33,16 +34,16 @@ def test_the_reasons_name_those_who_keep_a_copy(open_cache):
     copy = Tree("/nfs/set", {"large": LARGE}).get(cache)
     (cached,) = cache.trees.disks()[0].all()
     key, large = cached.record.directory_id, cached.record.large_files[b"large"].version_id
-    assert cache.why([key])[key].reasons == {Reason.YOUNG}
+    assert cache.why([key])[key].reasons == {Use.YOUNG}
 
     cache.claim_directory(JOB, set(), ME, bytes(copy))
     cache.disks.hold(large, [OTHER_JOB])
     cache.pin(large, ANN.uid)
     stays = cache.why([key, large], in_use=[key])
 
-    assert stays[key] == ({Reason.YOUNG, Reason.IN_USE, Reason.CLAIMED}, set(), set(), {JOB})
-    assert stays[large][1:] == ({ANN.uid}, {OTHER_JOB}, {JOB})
-    assert (stays[key].reason, stays[large].reason) == (Reason.CLAIMED, Reason.PINNED)
+    assert stays[key] == Stay({Use.YOUNG, Use.IN_USE, Use.CLAIMED}, claimed_by={JOB})
+    assert stays[large][1:4] == ({ANN.uid}, {OTHER_JOB}, {JOB})
+    assert (stays[key].reason, stays[large].reason) == (Use.CLAIMED, Use.PINNED)
 
 
 def test_a_claim_rests_without_a_process_and_counts_again_with_one(open_cache):
@@ -200,12 +201,6 @@ def test_a_new_version_takes_the_room_of_the_old_one_of_its_user(full, user):
     assert new.path in cache.registry.claims.keys_of(JOB)
 
 
-@pytest.mark.parametrize("reason", set(Reason) - {Reason.NONE})
-def test_force_overrides_only_pins_and_claims(reason):
-    assert not Stay({reason}).allows_removal()
-    assert Stay({reason}).allows_removal(force=True) == (reason in (Reason.PINNED, Reason.CLAIMED))
-
-
 def test_a_hold_needs_a_job_unless_it_is_on_a_directory(open_cache):
     cache = open_cache()
     Tree("/nfs/set", {"a": b"a"}).get(cache)
@@ -217,7 +212,8 @@ def test_a_hold_needs_a_job_unless_it_is_on_a_directory(open_cache):
     cache.disks.hold(directory), cache.disks.hold(held, [JOB]), cache.disks.hold(part)
 
     stays = cache.why([directory, held, part])
-    assert [stay.reason for stay in stays.values()] == [Reason.HELD, Reason.HELD, Reason.PART]
+    assert [stay.reasons for stay in stays.values()] == [{Use.HELD}, {Use.HELD}, set()]
+    assert stays[part].is_part
 
 
 def test_a_use_that_the_index_does_not_have_yet_makes_a_file_young(open_cache):
@@ -230,7 +226,7 @@ def test_a_use_that_the_index_does_not_have_yet_makes_a_file_young(open_cache):
 
     disk.store.uses.note_used(key, time.time())
 
-    assert cache.why([key])[key].reasons == {Reason.YOUNG}
+    assert cache.why([key])[key].reasons == {Use.YOUNG}
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ import pytest
 
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.wire.control import KeptReplica
-from swarmcache.store.stays import Reason, Stay
 from swarmcache.values.usage import Use
 from tests.support.directories.cached_trees import Tree, open_cache, store, version_of
 from tests.support.disk_helpers import ME, User
@@ -50,17 +49,7 @@ def test_only_the_users_own_reasons_keep_the_link_to_a_shared_file(open_cache, u
     assert outcome == ((0, [KeptReplica(PATH, use, by)]) if is_kept else (1, []))
     assert (links[ME].exists(), links[ANN].read_bytes()) == (is_kept, DATA)
     after = cache.why([KEY])[KEY]
-    assert after[1:] == (before[1:] if is_kept or keeper is ANN else (set(), set(), set()))
-
-
-def test_a_users_stay_has_all_own_reasons_and_those_of_the_file():
-    own, others = {Job(1, "a"), Job(1, "b")}, {Job(2, "c")}
-    of_file = {Reason.YOUNG, Reason.IN_USE}
-    stay = Stay(set(Reason) - {Reason.NONE}, {1, 2}, own | others, own | others)
-
-    assert stay.of(1) == (stay.reasons - {Reason.PART}, {1}, own, own)
-    assert stay.of(3) == (of_file, set(), set(), set())
-    assert Stay({Reason.HELD}).of(1).reasons == {Reason.HELD}
+    assert after[1:4] == (before[1:4] if is_kept or keeper is ANN else (set(), set(), set()))
 
 
 def test_each_shared_file_of_a_page_is_judged_by_itself(open_cache):

@@ -8,7 +8,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.logic.pin_owners import OWNER_MIN
 from swarmcache.engine.wire.local import Keeper
-from swarmcache.store.stays import Stay
+from swarmcache.store.logic.reasons import Stay
 from swarmcache.tools.cache.keepers import KEEPERS_MAX, keepers_of
 from tests.support.users import ANN, BEN, OWN_NAME
 
