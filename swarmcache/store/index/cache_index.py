@@ -7,7 +7,7 @@ Opening takes the same time for ten replicas or a million, because triggers main
 Everything but the pins and prefetches can be rebuilt from the objects and their manifests
 (``index_rebuild``), so an unreadable index is replaced by an empty one that is not ``complete``.
 
-The sign of ``last_used_s`` is a mark of ``claim_marks.py``.
+The column ``last_used_s`` also has the mark of a claim. ``claim_marks.py`` has the SQL for both.
 
 Invariant: a row is DOUBTFUL from before the first change to its object until after the last, so a
 crash never leaves a row that claims too much.
@@ -24,6 +24,14 @@ from typing import Any
 from blake3 import blake3
 
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.store.index.claim_marks import (
+    IS_MARKED,
+    SET_USED_S,
+    SET_USED_S_AND_UNMARK,
+    UNMARKED_USED_AFTER,
+    UNMARKED_USED_BY,
+    USED_S,
+)
 from swarmcache.store.index.database import Database
 from swarmcache.store.index.outdated_marks import OutdatedMarks
 from swarmcache.store.index.prefetch_marks import PrefetchMarks
@@ -49,8 +57,7 @@ USER_PAGE_ROWS = 64  # of one user's copies: an eviction may read a page for eac
 
 _COLUMNS = (
     "r.version_id, r.path, r.chunk_size_bytes, r.stored_bytes, r.trust, r.boot_id,"
-    " r.size_bytes, r.mtime_ns, r.ctime_ns, r.inode, r.created_s, abs(r.last_used_s),"
-    " r.verified_s"
+    f" r.size_bytes, r.mtime_ns, r.ctime_ns, r.inode, r.created_s, {USED_S}, r.verified_s"
 )
 
 # One page of replicas, each with its links as "uid:name/uid:name" and its pins as "uid,uid".
@@ -263,7 +270,7 @@ class CacheIndex:
     def survey(self) -> Iterator[list[Surveyed]]:
         """All replicas, a page at a time, in the order of their version ids."""
         query = (
-            "SELECT version_id, path, size_bytes, abs(last_used_s),"
+            f"SELECT version_id, path, size_bytes, {USED_S},"  # noqa: S608 (constants)
             " EXISTS (SELECT 1 FROM pin p WHERE p.version_id = r.version_id)"
             " FROM replica r WHERE version_id > ? ORDER BY version_id LIMIT ?"
         )
@@ -278,8 +285,8 @@ class CacheIndex:
     def occupants(self) -> Iterator[list[Occupant]]:
         """All replicas, in large pages."""
         query = (
-            "SELECT rowid, version_id, stored_bytes, inode, created_s, abs(last_used_s),"
-            " last_used_s < 0, EXISTS (SELECT 1 FROM pin p WHERE p.version_id = r.version_id),"
+            f"SELECT rowid, version_id, stored_bytes, inode, created_s, {USED_S},"  # noqa: S608
+            f" {IS_MARKED}, EXISTS (SELECT 1 FROM pin p WHERE p.version_id = r.version_id),"
             " coalesce((SELECT group_concat(name, '/') FROM link WHERE version_id = r.version_id),"
             " (SELECT name FROM requester WHERE version_id = r.version_id), '')"
             " FROM replica r WHERE rowid > ? ORDER BY rowid LIMIT 4096"
@@ -339,11 +346,11 @@ class CacheIndex:
         name = [user] if user else []
         [sums] = self.database.slow_rows(
             f"SELECT (SELECT total(stored_bytes) FROM {rows}"  # noqa: S608 (fixed texts)
-            " last_used_s > ? AND version_id NOT IN (SELECT version_id FROM pin)),"
+            f" {UNMARKED_USED_AFTER} AND version_id NOT IN (SELECT version_id FROM pin)),"
             f" (SELECT total(stored_bytes) FROM {rows}"
             " version_id IN (SELECT version_id FROM pin)),"
             f" total(stored_bytes), count(*) FROM {rows}"
-            " last_used_s BETWEEN 0 AND ? AND version_id NOT IN (SELECT version_id FROM pin)",
+            f" {UNMARKED_USED_BY} AND version_id NOT IN (SELECT version_id FROM pin)",
             *[*name, newest_s, *name, *name, newest_s],
         )
         young_bytes, pinned_bytes, others_bytes, others_count = map(int, sums)
@@ -352,10 +359,10 @@ class CacheIndex:
     def eviction_pages(
         self, newest_s: float, user: str | None = None
     ) -> Iterator[list[tuple[float, VersionId, int]]]:
-        """The unpinned replicas last used by ``newest_s``, oldest first, in non-empty pages.
+        """The replicas without pin or mark last used by ``newest_s``, oldest first, in pages.
 
-        Each is (time of last use, version id, disk space in bytes). With ``user``, only those that
-        this user is charged for.
+        Each is (time of last use, version id, disk space in bytes), and no page is empty. With
+        ``user``, only those that this user is charged for.
         """
         rows = "replica WHERE" if user is None else "charge WHERE name = ? AND"
         query = (
@@ -365,7 +372,7 @@ class CacheIndex:
             " ORDER BY last_used_s, version_id LIMIT ?"
         )
         name, count = ((), PAGE_ROWS) if user is None else ((user,), USER_PAGE_ROWS)
-        after: tuple[float, VersionId] = (-1.0, NO_VERSION)
+        after: tuple[float, VersionId] = (0.0, NO_VERSION)  # where the unmarked rows begin
         while page := self._rows(query, *name, *after, newest_s, count):
             yield page
             after = page[-1][:2]
@@ -400,8 +407,8 @@ class CacheIndex:
         As slow as ``kept``.
         """
         [(count, total_bytes, largest_bytes)] = self.database.slow_rows(
-            "SELECT count(*), sum(stored_bytes), max(stored_bytes) FROM charge"
-            " WHERE name = ? AND last_used_s > ? AND last_used_s <= ?"
+            "SELECT count(*), sum(stored_bytes), max(stored_bytes) FROM charge"  # noqa: S608
+            f" WHERE name = ? AND {UNMARKED_USED_AFTER} AND last_used_s <= ?"
             " AND version_id NOT IN (SELECT version_id FROM pin)",
             user,
             after_s,
@@ -417,8 +424,8 @@ class CacheIndex:
         They were used after ``newest_s``, are marked as claimed or, with ``pins``, are pinned.
         """
         rows = self._rows_among(
-            "SELECT version_id FROM replica WHERE version_id IN ({})"
-            " AND (last_used_s NOT BETWEEN 0 AND ?"
+            "SELECT version_id FROM replica WHERE version_id IN ({})"  # noqa: S608 (constants)
+            f" AND (NOT ({UNMARKED_USED_BY})"
             " OR ? AND version_id IN (SELECT version_id FROM pin))",
             version_ids,
             newest_s,
@@ -567,8 +574,7 @@ class CacheIndex:
         """Record when replicas were last used, in seconds since the epoch."""
         with self._transaction() as connection:
             connection.executemany(
-                "UPDATE replica SET last_used_s = ? * CASE WHEN last_used_s < 0 THEN -1 ELSE 1 END"
-                " WHERE version_id = ?",
+                f"UPDATE replica SET {SET_USED_S} WHERE version_id = ?",  # noqa: S608 (constants)
                 [(at_s, version_id) for version_id, at_s in last_used_s.items()],
             )
 
@@ -576,7 +582,8 @@ class CacheIndex:
         """Charge a replica without links to its last user, and set its time of use."""
         with self._transaction() as connection:
             connection.execute(
-                "UPDATE replica SET last_used_s = ? WHERE version_id = ?", (last_used_s, version_id)
+                f"UPDATE replica SET {SET_USED_S_AND_UNMARK} WHERE version_id = ?",  # noqa: S608
+                (last_used_s, version_id),
             )
             connection.execute(
                 "INSERT OR IGNORE INTO requester SELECT version_id, ? FROM replica"
@@ -586,7 +593,8 @@ class CacheIndex:
 
     def limit_uses(self, now_s: float) -> None:
         """Clamp last-use times that a wrong clock put in the future."""
-        self._write("UPDATE replica SET last_used_s = ? WHERE abs(last_used_s) > ?", now_s, now_s)
+        query = f"UPDATE replica SET {SET_USED_S_AND_UNMARK} WHERE {USED_S} > ?"  # noqa: S608
+        self._write(query, now_s, now_s)
 
     def clock(self) -> ClockReading | None:
         """The last recorded clock reading, if any."""

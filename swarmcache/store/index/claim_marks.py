@@ -1,8 +1,11 @@
 """The marks of the cache index on the replicas that running jobs have claimed.
 
-A mark is the negative sign of ``last_used_s``. It takes the row out of the range that searches for
-victims read and add up, so their cost does not grow with the claims. The time itself stays, so the
-end of a job adds nothing to a copy's age.
+A mark is stored as the negative sign of the column ``last_used_s``. It takes the row out of the
+range that searches for victims read and add up, so their cost does not grow with the claims. The
+time itself stays, so the end of a job adds nothing to a copy's age.
+
+Only this module knows of the sign. Other queries read and write the column through the expressions
+below, so a time in Python is never negative, and a mark is a boolean.
 
 Marks only save work: a missing one never lets a claimed copy go.
 """
@@ -14,6 +17,15 @@ from collections.abc import Collection, Iterator, Mapping, Set
 
 from swarmcache.store.index.database import Database
 from swarmcache.values.ids import VersionId
+
+# SQL for the tables ``replica`` and ``charge``. Each ``?`` is a time of use.
+USED_S = "abs(last_used_s)"
+IS_MARKED = "last_used_s < 0"
+SET_USED_S = f"last_used_s = ? * CASE WHEN {IS_MARKED} THEN -1 ELSE 1 END"
+SET_USED_S_AND_UNMARK = "last_used_s = ?"
+# These are ranges of the SQL indexes. Within them, the column is the time itself.
+UNMARKED_USED_BY = "last_used_s BETWEEN 0 AND ?"
+UNMARKED_USED_AFTER = "last_used_s > ?"
 
 _PAGE_ROWS = 256
 
