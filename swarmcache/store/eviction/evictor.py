@@ -1,7 +1,12 @@
 """Eviction in one cache directory: decides what goes to make room, and estimates what could.
 
-Outdated copies go first (``victims.py``). All other victims are chosen and checked for use
-(``victims.py``) before one is removed (``remover.py``), and none is unless they free enough.
+``eviction_order`` has the table of what goes when, and ``Evictor._free`` takes its turns.
+The victims of turns 5 to 7 are chosen and checked for use (``victims.py``) before one is removed
+(``remover.py``). From turn 4 on, none is removed unless they free enough.
+
+If they do not, two kinds of protection give way: a job's claims on its own archives and objects
+(``Evictor._choose``), and then the age of a file's other versions and of streamed files
+(``Evictor._last_resort``).
 
 The small files of a directory go to the trash. What is there counts as freed when victims are
 chosen, and just enough of it is removed afterwards.
@@ -22,6 +27,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmcache.chunks import ChunkLayout, FileVersion
@@ -35,7 +41,7 @@ from swarmcache.store.eviction.kept_directories import LastLook
 from swarmcache.store.eviction.pinned_room import listed_bytes
 from swarmcache.store.eviction.remover import Goal, Remover
 from swarmcache.store.eviction.victims import IdlePartials, OutdatedCopies, Search, Shortage
-from swarmcache.store.logic.eviction import Candidate
+from swarmcache.store.logic.eviction import Candidate, Turn
 from swarmcache.store.records.record import CachedDirectory, copies_for
 from swarmcache.store.replicas.claims import has_original
 from swarmcache.store.room.space import Demand, Measure
@@ -49,6 +55,18 @@ log = logging.getLogger(__name__)
 
 STREAM_REQUEST_MAX_S = 60.0  # from a streaming request to its hold, with a wide margin
 RETRY_MAX_S = 1.0  # from the refusal of an iterator's file to its last request for that file
+
+
+class _Need(Struct):
+    """One pass of eviction. ``wanted``: what it has yet to free, in the measure of its goal.
+
+    ``versions``: the other versions of the demanded file. ``packs``: those that turn 4 has chosen.
+    """
+
+    wanted: int
+    goal: Goal
+    versions: Sequence[VersionId]
+    packs: list[VersionId] = field(default_factory=list)
 
 
 class Evictor:
@@ -179,29 +197,97 @@ class Evictor:
         outdated: Sequence[VersionId] = (),
         demand: Demand | None = None,
     ) -> None:
-        """Evict copies that amount to ``wanted``.
+        """Evict copies that amount to ``wanted``, in the ``eviction_order``.
 
-        The outdated copies that nothing uses go first. Packs that were unpacked follow, whatever
-        their age, and the old ones among ``outdated``, the other versions of the demanded file. For
-        a user's ``demand``, the copies of users above the share go next.
-
-        Young or claimed ``outdated`` replicas go only as a last resort, since a job may open one.
-        So do streamed ones that are no longer held. Slow. Raises NoSpace, which says what protects
-        the rest, or LocalError if the disk fails.
+        ``outdated``: the other versions of the demanded file. Shares count only for a user's
+        ``demand``. Slow. Raises NoSpace, which says what protects the rest, or LocalError if the
+        disk fails.
         """
-        goal = Goal(measure, demand, for_space=True)
         for version_id in outdated:
             self._store.hooks.evictions.outdated(version_id)
-        with self._remover.pass_lock, self._explaining(goal):
-            wanted -= self._evict_outdated(wanted, goal)
-            packs = self._spare_packs(wanted, measure)
-            former = [key for key in outdated if wanted > 0 and not self.is_protected(key)]
-            try:
-                wanted -= self._evict_at_any_age([*packs, *former], wanted, goal)
-                self._make_room(wanted, goal)
-            except NoSpace:
-                if not self._last_resort([*outdated, *packs], wanted, goal):
-                    raise
+        self._free(_Need(wanted, Goal(measure, demand, for_space=True), outdated))
+
+    def lower_charge(
+        self, demand: Demand, wanted_bytes: int, outdated: Sequence[VersionId]
+    ) -> None:
+        """``make_room`` among the idle copies of the user of a demand, who is at the limit.
+
+        Of a replica that others have too, only the user's link goes.
+        """
+        goal = Goal(Measure.CHARGED_BYTES, demand, limited=demand.user)
+        self._free(_Need(wanted_bytes, goal, outdated))
+
+    def _free(self, need: _Need) -> None:
+        """Take the turns of ``eviction_order``. Each evicts only while something is wanted."""
+        takers = {
+            Turn.SUPERSEDED: self._take_superseded,
+            Turn.OUTDATED_EXTRACTION: self._take_outdated_extractions,
+            Turn.OUTDATED: self._take_outdated,
+            Turn.SPARE: self._take_spare,
+            Turn.OLD_ABOVE_SHARE: self._take_ranked,  # together with the turns after it
+        }
+        with self._remover.pass_lock, self._explaining(need.goal):
+            for turn in sorted(takers):
+                try:
+                    takers[turn](need)
+                except NoSpace:
+                    # The first turns make no choice that could fall short: the index is full.
+                    if turn < Turn.SPARE or not self._last_resort(need):
+                        raise
+                    return
+
+    def _take_superseded(self, need: _Need) -> None:
+        for page in self._index.outdated.unlinked_pages(superseded=True):
+            need.wanted -= self._evict_outdated_replicas(page, need.goal)
+            if need.wanted <= 0:
+                return
+
+    def _take_outdated_extractions(self, need: _Need) -> None:
+        if need.wanted > 0:
+            unreachable = self._outdated.unreachable_extractions()
+            need.wanted -= self._evict_outdated_extractions(unreachable, need.goal)
+
+    def _take_outdated(self, need: _Need) -> None:
+        if need.wanted <= 0:
+            return
+        goal, trash = need.goal, self._registry.trash
+        for page in self._index.outdated.unlinked_pages(superseded=False):
+            if need.wanted <= trash.amount(goal.measure, goal.limited):
+                return
+            need.wanted -= self._evict_outdated_replicas(page, goal)
+
+    def _take_spare(self, need: _Need) -> None:
+        """Packs go at any age. A young or claimed version stays, since a job may open it."""
+        if need.goal.limited:
+            return
+        need.packs = self._spare_packs(need.wanted, need.goal.measure)
+        former = [key for key in need.versions if need.wanted > 0 and not self.is_protected(key)]
+        need.wanted -= self._evict_at_any_age([*need.packs, *former], need.wanted, need.goal)
+
+    def _take_ranked(self, need: _Need) -> None:
+        """Choose and evict victims in rounds until nothing is wanted. Raises NoSpace."""
+        spared: set[CopyId] = set()  # not chosen twice, so that the loop ends
+        goal, trash = need.goal, self._registry.trash
+        wanted = need.wanted - trash.amount(goal.measure, goal.limited)
+        while wanted > 0:
+            began_s = time.monotonic()
+            search, victims = self._choose(wanted, goal, spared)
+            spared.update(victim.copy_id for victim in victims)
+            goal = replace(goal, waiver=search.waiver)
+
+            old = [victim.copy_id for victim in victims if not victim.young]
+            freed = self._evict_victims(old, search.newest_s, goal, own_only=bool(goal.limited))
+
+            # Young victims were chosen for a user's share or limit, and need only be idle.
+            young = [victim.copy_id for victim in victims if victim.young]
+            freed += self._evict_victims(young, search.idle_s, goal, own_only=True)
+
+            wanted -= freed
+            # Only for debugging: a full cache does it for every new file.
+            log.debug("evicted %d %s in %.3f s", freed, goal.measure, time.monotonic() - began_s)
+
+        # ``wanted`` is now zero or negative. What was freed beyond it may stay in the trash.
+        trash.shrink_to(-wanted, goal.measure, goal.limited)
 
     @contextmanager
     def _explaining(self, goal: Goal) -> Iterator[None]:
@@ -228,24 +314,6 @@ class Evictor:
         if extractions := self._outdated.without_additions(unreachable):
             with self._remover.pass_lock:
                 self._evict_outdated_extractions(extractions, Goal())
-
-    def _evict_outdated(self, wanted: int, goal: Goal) -> int:
-        """Evict outdated copies that nothing uses, and return the amount freed outside the trash.
-
-        Replicas that are not superseded go only as far as ``wanted`` requires.
-        """
-        marks, freed = self._index.outdated, 0
-        for page in marks.unlinked_pages(superseded=True):
-            freed += self._evict_outdated_replicas(page, goal)
-            if freed >= wanted:
-                return freed
-
-        freed += self._evict_outdated_extractions(self._outdated.unreachable_extractions(), goal)
-        for page in marks.unlinked_pages(superseded=False):
-            if freed + self._registry.trash.amount(goal.measure, goal.limited) >= wanted:
-                break
-            freed += self._evict_outdated_replicas(page, goal)
-        return freed
 
     def _evict_outdated_replicas(self, version_ids: Sequence[VersionId], goal: Goal) -> int:
         """Evict those of a few outdated replicas that nothing uses; returns the amount freed."""
@@ -276,28 +344,13 @@ class Evictor:
             total += measure.of(stored_bytes)
         return packs
 
-    def lower_charge(
-        self, demand: Demand, wanted_bytes: int, outdated: Sequence[VersionId]
-    ) -> None:
-        """``make_room`` among the idle copies of the user of a demand, who is at the limit.
-
-        Of a replica that others have too, only the user's link goes.
-        """
-        goal = Goal(Measure.CHARGED_BYTES, demand, limited=demand.user)
-        with self._remover.pass_lock, self._explaining(goal):
-            wanted_bytes -= self._evict_outdated(wanted_bytes, goal)
-            try:
-                self._make_room(wanted_bytes, goal)
-            except NoSpace:
-                if not self._last_resort(outdated, wanted_bytes, goal):
-                    raise
-
-    def _last_resort(self, outdated: Sequence[VersionId], wanted: int, goal: Goal) -> bool:
-        """Make room with outdated and streamed replicas too; False if they free nothing."""
-        expendable = [*outdated, *self._idle_streamed(wanted, goal)]
-        freed = self._evict_at_any_age(expendable, wanted, _for_new_version(goal))
+    def _last_resort(self, need: _Need) -> bool:
+        """Also evict the other versions and streamed replicas, at any age; False if none goes."""
+        expendable = [*need.versions, *need.packs, *self._idle_streamed(need.wanted, need.goal)]
+        freed = self._evict_at_any_age(expendable, need.wanted, _for_new_version(need.goal))
         if freed:
-            self._make_room(wanted - freed, goal)
+            need.wanted -= freed
+            self._take_ranked(need)
         return bool(freed)
 
     def _idle_streamed(self, wanted: int, goal: Goal) -> Iterator[VersionId]:
@@ -347,31 +400,6 @@ class Evictor:
         taken = self._remover.take_from(goal.limited, list(going), math.inf, goal)
         self._remover.log_replicas(taken, goal)
         return goal.amount(taken)
-
-    def _make_room(self, wanted: int, goal: Goal) -> None:
-        """Choose and evict victims in rounds until ``wanted`` is freed. Raises NoSpace."""
-        spared: set[CopyId] = set()  # not chosen twice, so that the loop ends
-        trash = self._registry.trash
-        wanted -= trash.amount(goal.measure, goal.limited)
-        while wanted > 0:
-            began_s = time.monotonic()
-            search, victims = self._choose(wanted, goal, spared)
-            spared.update(victim.copy_id for victim in victims)
-            goal = replace(goal, waiver=search.waiver)
-
-            old = [victim.copy_id for victim in victims if not victim.young]
-            freed = self._evict_victims(old, search.newest_s, goal, own_only=bool(goal.limited))
-
-            # Young victims were chosen for a user's share or limit, and need only be idle.
-            young = [victim.copy_id for victim in victims if victim.young]
-            freed += self._evict_victims(young, search.idle_s, goal, own_only=True)
-
-            wanted -= freed
-            # Only for debugging: a full cache does it for every new file.
-            log.debug("evicted %d %s in %.3f s", freed, goal.measure, time.monotonic() - began_s)
-
-        # ``wanted`` is now zero or negative. What was freed beyond it may stay in the trash.
-        trash.shrink_to(-wanted, goal.measure, goal.limited)
 
     def _evict_victims(
         self, ids: Sequence[CopyId], newest_s: float, goal: Goal, *, own_only: bool

@@ -1,8 +1,8 @@
 """Removes the copies that the ``Evictor``, the expiry or a command has chosen, if they are idle.
 
-They are removed a few at a time: opens are blocked by a kernel lease, the daemon stops serving
-them, the tracker is notified, and the files are deleted. The store's lock is held for one file at a
-time.
+It chooses nothing, but asks ``Stays.why`` a last time. Copies are removed a few at a time: opens
+are blocked by a kernel lease, the daemon stops serving them, the tracker is notified, and the files
+are deleted. The store's lock is held for one file at a time.
 
 A copy that cannot be removed, such as an immutable file, is named in the log and counts as used, so
 that searches pass over it.

@@ -1,9 +1,9 @@
 """Finds what may be evicted from one cache directory, and has ``logic`` choose among that.
 
-The candidates are replicas, cached directories and idle partial files.
-They are read lazily in the order of their last use: from all copies, and from those of each
-user who is above the share. Only a few more are read than are needed, and only the chosen ones are
-checked for use.
+These are turns 5 to 7 of ``eviction_order``: replicas, cached directories and idle partial files.
+A cache may have millions, so that function gets only the least recently used: of all copies, and of
+each user who is above the share. They are read until they are enough and number ``CHOICE_MIN``, or
+``CHOICE_PER_USER_MIN``. A victim that turns out to stay is left out, and the choice is repeated.
 
 Invariant: no victim was pinned, held, claimed or open when it was chosen.
 """
@@ -34,7 +34,7 @@ from swarmcache.store.eviction.kept_directories import (
     moved_bytes,
 )
 from swarmcache.store.index.cache_index import CacheIndex
-from swarmcache.store.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
+from swarmcache.store.logic.eviction import Candidate, Shares, choose_victims
 from swarmcache.store.logic.reasons import why_it_stays
 from swarmcache.store.records.record import Record
 from swarmcache.store.replicas.replica_store import ReplicaStore
@@ -146,11 +146,7 @@ class Search:
                 most = min(wanted, shares.excess_bytes(above))
                 copies = self._of_user(above, lambda users: shares.above.keys() >= set(users))
                 queues.append(_Queue(copies, most, CHOICE_PER_USER_MIN))
-
-            def choose(candidates: list[Candidate]) -> list[Candidate]:
-                return choose_fairly(candidates, wanted, time.time(), shares)
-
-            victims = self._unused(queues, choose, skip)
+            victims = self._choose(queues, wanted, shares, skip)
         if not victims:
             raise Shortage(self)
         return victims
@@ -178,11 +174,7 @@ class Search:
 
         copies = map(without_exempt, self._of_user(user, lambda _: True))
         queue = _Queue(copies, wanted, CHOICE_PER_USER_MIN)
-
-        def choose(candidates: list[Candidate]) -> list[Candidate]:
-            return choose_victims(candidates, wanted, time.time())
-
-        victims = self._unused([queue], choose, skip)
+        victims = self._choose([queue], wanted, None, skip)
         if not victims:
             raise Shortage(self)
         return victims
@@ -289,13 +281,10 @@ class Search:
             return True
         return wanted <= self.young_excess(shares)
 
-    def _unused(
-        self,
-        queues: list[_Queue],
-        choose: Callable[[list[Candidate]], list[Candidate]],
-        skip: Collection[CopyId],
+    def _choose(
+        self, queues: list[_Queue], wanted: int, shares: Shares | None, skip: Collection[CopyId]
     ) -> list[Candidate]:
-        """Let the policy ``choose`` from the queues, repeatedly until nothing keeps a victim.
+        """``choose_victims`` from the queues, repeatedly until nothing keeps a victim.
 
         Returns no victims if there are not enough.
         """
@@ -310,12 +299,11 @@ class Search:
                 candidates |= queue.offered
             count = self._count_elsewhere
             elsewhere = count(as_version_ids(candidates)) if count else {}
-            victims = choose(
-                [
-                    replace(candidate, replicas_elsewhere=elsewhere.get(VersionId(copy_id), 0))
-                    for copy_id, candidate in candidates.items()
-                ]
-            )
+            offered = [
+                replace(candidate, replicas_elsewhere=elsewhere.get(VersionId(copy_id), 0))
+                for copy_id, candidate in candidates.items()
+            ]
+            victims = choose_victims(offered, wanted, time.time(), shares=shares)
 
             asked = [victim.copy_id for victim in victims if victim.copy_id not in unused]
             if kept := [key for key, stay in stays.why(asked).items() if stay.is_kept]:
@@ -369,7 +357,7 @@ class Search:
             copy = self._candidate(cached.directory_id, freed, cached.used_s, (cached.user,))
             return copy if user else replace(copy, last_used_s=max(cached.used_s, cached.aborted_s))
 
-        # With a waiver, ``_unused`` finds out whose claims a copy has.
+        # With a waiver, ``_choose`` finds out whose claims a copy has.
         even_claimed = self.waiver is not no_waiver
         if user is None:
             return map(candidate, self._directories.idle(self.newest_s, even_claimed=even_claimed))

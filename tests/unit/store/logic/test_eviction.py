@@ -17,7 +17,6 @@ from swarmcache.store.logic.eviction import (
     Policy,
     Shares,
     Worth,
-    choose_fairly,
     choose_victims,
     replicas_elsewhere_first,
 )
@@ -180,7 +179,7 @@ def request(copies: list[Candidate], user: str, size_bytes: int) -> tuple[list[C
     """The victims for a new file in a cache that is exactly full."""
     capacity_bytes = sum(each.freed_bytes for each in copies)
     shares = Shares.of(charges(copies), user, size_bytes, capacity_bytes)
-    return choose_fairly(copies, size_bytes, NOW_S, shares), shares
+    return choose_victims(copies, size_bytes, NOW_S, shares=shares), shares
 
 
 @pytest.mark.slow
@@ -238,7 +237,7 @@ def test_without_a_user_above_the_share_the_oldest_goes_whoever_is_charged():
     charged = Candidate(b"charged", 1, last_used_s=0.0, users=("ann",))
     uncharged = Candidate(b"uncharged", 1, last_used_s=90_000.0)
 
-    assert choose_fairly([uncharged, charged], 1, 100_000.0, Shares(0, {})) == [charged]
+    assert choose_victims([uncharged, charged], 1, 100_000.0, shares=Shares(0, {})) == [charged]
 
 
 @pytest.mark.parametrize(("age_s", "goes"), [(1.0, False), (90_000.0, True)])

@@ -182,8 +182,8 @@ def test_the_old_files_of_a_tree_do_not_take_a_round_of_the_search_each(open_cac
     for number in range(50):
         store(cache, b"/in-tree-%d" % number, data)
         job.link(f"/in-tree-{number}")
-    rounds = Mock(wraps=victims.choose_fairly)
-    monkeypatch.setattr(victims, "choose_fairly", rounds)
+    rounds = Mock(wraps=victims.choose_victims)
+    monkeypatch.setattr(victims, "choose_victims", rounds)
 
     for number in takewhile(lambda _: not rounds.called, range(200)):
         store(cache, b"/incoming-%d" % number, data)
