@@ -95,6 +95,8 @@ nav:
           - Changelog: reference/changelog.md
   - Contributing:
       - How to contribute: internals/contributing.md
+      - Promises: internals/promises.md
+      - Rejected designs: internals/rejected-designs.md
       - Tests: internals/tests.md
       - Compatibility tests: internals/compatibility.md
       - Internals:

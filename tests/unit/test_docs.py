@@ -59,6 +59,21 @@ def test_the_files_to_read_first_exist():
     assert [name for name in names if not (DOCS.parent / "swarmcache" / name).is_file()] == []
 
 
+def exists_in_tests(file, function):
+    path = DOCS.parent / "tests" / file
+    return path.is_file() and (not function or f"def {function}(" in path.read_text())
+
+
+def test_each_promise_names_tests_that_exist():
+    page = (DOCS / "internals/promises.md").read_text()
+    promises = re.findall(r"(?ms)^### (.*?)\n(.*?)(?=^#|\Z)", page)
+    named = {title: re.findall(r"`([^`]+\.py)(?:::([^`]+))?`", text) for title, text in promises}
+
+    assert named
+    assert [title for title, tests in named.items() if not tests] == []
+    assert [test for tests in named.values() for test in tests if not exists_in_tests(*test)] == []
+
+
 def test_the_api_page_has_every_public_name_and_parameter():
     page = (DOCS / "reference/python-api.md").read_text()
     expected = []
