@@ -6,9 +6,9 @@ from contextlib import ExitStack
 import pytest
 
 from swarmcache import Client
-from tests.support.engine.store.real_disks import MIB, Setting
 from tests.support.inputs.buckets import content, server, store
 from tests.support.loop_disks import loop_disk
+from tests.support.store.real_disks import MIB, Setting
 
 __all__ = ["server"]  # fixture
 
