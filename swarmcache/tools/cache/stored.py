@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import NamedTuple
 
-from msgspec import Struct, structs
+from msgspec import Struct, field, structs
 from msgspec.structs import replace
 
 from swarmcache.chunks import ChunkLayout
@@ -88,6 +88,21 @@ class Verifier:
         return None if corrupt is None else len(corrupt)
 
 
+class Common(Struct):
+    """What the items of one path of a request have in common.
+
+    ``directories``: all that the path selects, in the order in which they are handled.
+    ``answered``: the ids of their large files that have had a reply; the rest follow as single
+    files. ``left``: those of the directories that ``rm`` leaves to another job.
+    """
+
+    context: Context
+    verifier: Verifier
+    directories: Sequence[Selected] = ()
+    answered: set[VersionId] = field(default_factory=set)
+    left: set[VersionId] = field(default_factory=set)
+
+
 class StoredFile(Struct, frozen=True):
     """One replica: a single file, or a large file of a directory.
 
@@ -97,15 +112,16 @@ class StoredFile(Struct, frozen=True):
     directories that have this file, and whose removal has to wait.
     """
 
-    context: Context
-    verifier: Verifier
+    common: Common
     entry: ListedReplica
     owners: Iterable[User | None]
     mounted: Sequence[MountedCopy]
-    is_announced: bool  # the reply for one of those directories has reported the postponement
     directories: Sequence[Kept] = ()  # for ``ls``: why the listed ones that have the file stay
     others: OtherJobs | None = None  # for ``rm``: the jobs to which it leaves the caller's link
-    is_left: bool = False  # the reply for a directory has said that it stays for such a job
+
+    @property
+    def context(self) -> Context:
+        return self.common.context
 
     @property
     def version_id(self) -> VersionId:
@@ -158,7 +174,8 @@ class StoredFile(Struct, frozen=True):
 
     async def leave_to(self, job: Job) -> Outcomes:
         """Keep the caller's link for another job. An admin still removes those of other users."""
-        yield [self._done("" if self.is_left else left_to(job))]
+        is_announced = self.version_id in self.common.left  # in the reply for its directory
+        yield [self._done("" if is_announced else left_to(job))]
         if None in self.owners:
             strangers = [user for user in self.entry.links if user.uid != job.uid]
             rest = replace(self, owners=strangers, others=None)
@@ -191,7 +208,9 @@ class StoredFile(Struct, frozen=True):
 
         for copy in mounted:
             postpone_removal(copy, replicas=[self.version_id])
-        return self._done("" if self.is_announced else POSTPONED)
+        selected = {directory.cached for directory in self.common.directories}
+        is_announced = any(copy.cached in selected for copy in self.mounted)  # in its reply
+        return self._done("" if is_announced else POSTPONED)
 
     async def _refused_for_pins(self, owner: User | None) -> FileOutcome:
         names = await self.context.on_disk(user_names, self.entry.pinned_by)
@@ -233,7 +252,7 @@ class StoredFile(Struct, frozen=True):
         size_bytes = replica.stamp.size_bytes
         if not replica.trusted:
             yield [self._refused(UNVERIFIED)]
-        elif (corrupt := await self.verifier.corrupt_chunks(self.version_id)) is None:
+        elif (corrupt := await self.common.verifier.corrupt_chunks(self.version_id)) is None:
             yield [self._refused(GONE)]
         else:
             count = ChunkLayout(size_bytes, replica.chunk_size_bytes).chunk_count
@@ -331,23 +350,24 @@ def _last_used_s(entry: ListedReplica) -> float:
 class StoredDirectory(Struct, frozen=True):
     """One selected directory for ``ls``, ``rm``, ``pin`` or ``verify``; also a ``Page`` of one.
 
-    ``earlier``: the directories that the request has handled already, whose files are not repeated.
-    ``answered``: the ids of the large files that have had a reply; the rest follow as single files.
-    ``pid``: a process that uses it. ``mounted``: the copies that jobs have mounted, whose removal
-    has to wait. ``others``: the jobs to which ``rm`` leaves it. ``overlapping``: all that the
-    request selects. ``left``: the ids of the large files of directories that stay for such a job.
+    ``position``: its place in ``common.directories``. The files of earlier ones are not repeated.
+    ``mounted``: the copies that jobs have mounted, whose removal has to wait. ``others``: the jobs
+    to which ``rm`` leaves it.
     """
 
-    context: Context
-    selected: Selected
-    earlier: Sequence[Selected]
-    answered: set[VersionId]
-    stay: Stay
-    pid: int | None
+    common: Common
+    position: int
+    kept: Kept
     mounted: Sequence[MountedCopy]
     others: OtherJobs | None
-    overlapping: Sequence[Selected]
-    left: set[VersionId]
+
+    @property
+    def context(self) -> Context:
+        return self.common.context
+
+    @property
+    def selected(self) -> Selected:
+        return self.common.directories[self.position]
 
     @property
     def items(self) -> Sequence[StoredDirectory]:
@@ -391,14 +411,14 @@ class StoredDirectory(Struct, frozen=True):
         large = {
             file.version_id: FileOutcome(path, done, "", file.size_bytes)
             for path, file in large_files.items()
-            if file.version_id not in self.answered
+            if file.version_id not in self.common.answered
         }
-        self.answered.update(large)
+        self.common.answered.update(large)
         for outcomes in batches(large.values(), _PAGE_MAX):
             yield outcomes
 
     async def _small_files(self) -> AsyncIterator[SmallFiles]:
-        pages = self.selected.pages(self.earlier)
+        pages = self.selected.pages(self.common.directories[: self.position])
         while (page := await self.context.on_disk(next, pages, None)) is not None:
             if self.selected.record.scope is Scope.EXTRACTION:  # one line stands for all of it
                 yield replace(page, files=[(self.selected.path, size) for _, size in page.files])
@@ -412,17 +432,19 @@ class StoredDirectory(Struct, frozen=True):
         return self._other_job()
 
     def _other_job(self) -> Job | None:
-        return self.others.with_directory(self.selected, self.overlapping) if self.others else None
+        if self.others is None:
+            return None
+        return self.others.with_directory(self.selected, self.common.directories)
 
     async def leave_to(self, job: Job) -> Outcomes:
         """Keep the copy for another job."""
         large_files = await self.context.on_disk(self.selected.large_files)
-        self.left.update(file.version_id for file in large_files.values())
+        self.common.left.update(file.version_id for file in large_files.values())
         yield [FileOutcome(self.selected.path, True, left_to(job))]
 
     async def remove(self, *, even_pinned: bool) -> Outcomes:
-        if self.stay.pinned_by and not even_pinned:
-            names = await self.context.on_disk(user_names, sorted(self.stay.pinned_by))
+        if self.kept.stay.pinned_by and not even_pinned:
+            names = await self.context.on_disk(user_names, sorted(self.kept.stay.pinned_by))
             async for outcomes in self.outcomes(pinned_by(names)):
                 yield outcomes
             return
@@ -438,7 +460,7 @@ class StoredDirectory(Struct, frozen=True):
 
         path = self.selected.path
         if await self.context.on_disk(self.selected.remove, lambda: bool(self._other_job())):
-            if _is_in_use(self.stay):
+            if _is_in_use(self.kept.stay):
                 yield [FileOutcome(path, True, "removed, although a process is still using it")]
         elif job := await self.context.on_disk(self._other_job):  # it has come meanwhile
             async for outcomes in self.leave_to(job):
@@ -478,21 +500,21 @@ class StoredDirectory(Struct, frozen=True):
             age_s=round(max(now_s - record.created_s, 0.0), 3),
             idle_s=round(max(now_s - (record.used_s or record.created_s), 0.0), 3),
             copies=[selected.copy_path],
-            pinned_by=await self.context.on_disk(user_names, sorted(self.stay.pinned_by)),
+            pinned_by=await self.context.on_disk(user_names, sorted(self.kept.stay.pinned_by)),
             verified=record.complete,
-            in_use=_is_in_use(self.stay),
+            in_use=_is_in_use(self.kept.stay),
             replicas_elsewhere=None,
             cached_by=[record.user.name] if reader.uid == 0 else None,
             unpacked=record.scope is Scope.EXTRACTION,
             outdated=record.outdated,
-            reason=reason_of(self.stay),
+            reason=reason_of(self.kept.stay),
             kept_by=await self.context.on_disk(
-                keepers_of, self.stay, self.pid, reader, self.context.jobs.witnesses
+                keepers_of, self.kept.stay, self.kept.pid, reader, self.context.jobs.witnesses
             ),
         )
         if whole and not selected.part:
             large_files = await self.context.on_disk(selected.large_files)
-            self.answered.update(each.version_id for each in large_files.values())
+            self.common.answered.update(each.version_id for each in large_files.values())
             line.files = record.files
             line.replicas_elsewhere = await self._holders(record.snapshot_id)
             yield [line]
