@@ -515,13 +515,13 @@ BUGS = (
     ),
     PlantedBug(
         "too much is evicted",
-        "engine.logic.eviction:choose_victims",
+        "store.logic.eviction:choose_victims",
         "return _without_needless(victims, freed_bytes - wanted_bytes)",
         "return victims",
     ),
     PlantedBug(
         "too little is evicted",
-        "engine.logic.eviction:choose_victims",
+        "store.logic.eviction:choose_victims",
         "if freed_bytes >= wanted_bytes:",
         "if victims:",
     ),
