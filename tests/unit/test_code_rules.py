@@ -12,7 +12,7 @@ FUNCTION_LINES_MAX = 70
 LINE_COLUMNS_MAX = 100
 
 # Besides the folders named "logic".
-STATE_MACHINES = ("engine.wire", "engine.store.index.steady_clock")
+STATE_MACHINES = ("engine.wire", "store.index.steady_clock")
 IMPURE_BUILTINS = {"__import__", "eval", "exec", "input", "open", "print"}
 # Conda builds its Python for glibc 2.17, which has none of these. RHEL 8 lacks some.
 NOT_PORTABLE = {"copy_file_range", "memfd_create", "pidfd_open", "pidfd_send_signal", "P_PIDFD"}
