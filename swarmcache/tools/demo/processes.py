@@ -13,11 +13,13 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager
 from types import FrameType
 
+from swarmcache.engine.net.lifecycle import END_S
 from swarmcache.errors import SwarmcacheError
 from swarmcache.system.library_path import python_command
 
 READY_MAX_S = 30.0
-END_MAX_S = 10.0
+# A server syncs its index as it stops, which a busy disk delays. It gives up by itself after END_S.
+END_MAX_S = END_S + 5.0
 LOG_LINES_MAX = 20
 OWN_COMMAND = (*python_command(), "-m", "swarmcache")
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
