@@ -1,6 +1,7 @@
 """The serial cost of a daemon when all nodes of a crowd get a cold model at once.
 
 These are cases of ``serial_cost``, with the same meter. Each figure is the mean of all daemons.
+The baseline of the times is a *bare loop*, which only hashes and encrypts as many bytes.
 
 All nodes share one core, so a transfer takes far longer than on real nodes, and what a daemon does
 per second weighs more. Three transfers separate that: the whole model, a quarter of it, and a
@@ -27,6 +28,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
 
+from blake3 import blake3
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
 from benchmarks.tools import event_counter
 from benchmarks.tools.datasets import MIB, Dataset
 from benchmarks.tools.gil_meter import GilMeter, serial_s
@@ -34,6 +38,7 @@ from benchmarks.tools.local_cluster import LocalCluster, Node
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.used_memory import leave_memory
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
+from swarmcache.engine.wire.records import RECORD_MAX_BYTES
 
 TMPFS = Path("/dev/shm")
 NODE_COUNTS = (2, 8, 16)
@@ -42,6 +47,7 @@ QUICK_SIZE_MIB = 32
 SMALL_FRACTION = 4
 WARM_UP_BYTES = 16 * MIB
 REFUSALS = ("refused requests", "per GB")
+BARE_LOOP = ("a bare loop", "s/GB")
 
 Values = dict[tuple[str, str], float]  # by the name and the unit of a figure
 
@@ -91,9 +97,11 @@ def measure_case(meter: GilMeter, options: Options, name: str) -> list[Figure]:
             _run(meter, options.command, nodes, size_bytes, MODELS[name])
             for _ in range(options.choose_runs(1))
         ]
+        bare_loop = Spread.of([run.pop(BARE_LOOP) for run in runs])
         for what, unit in runs[0]:
             values = Spread.of([run[what, unit] for run in runs])
-            figures.append(Figure(f"{name}, {nodes} nodes: {what}", values, unit))
+            baseline = (BARE_LOOP[0], bare_loop) if unit == BARE_LOOP[1] else ()
+            figures.append(Figure(f"{name}, {nodes} nodes: {what}", values, unit, *baseline))
     return figures
 
 
@@ -110,7 +118,9 @@ def _run(meter: GilMeter, command: Path, nodes: int, size_bytes: int, model: Mod
 
         crowd.transfer(WARM_UP_BYTES)
         small = crowd.transfer(size_bytes // SMALL_FRACTION)
+        bare_loop_s = _bare_loop_s(size_bytes // 2)
         whole = crowd.transfer(size_bytes)
+        bare_loop_s += _bare_loop_s(size_bytes // 2)
         slowed = crowd.transfer(size_bytes // SMALL_FRACTION, rivals=nodes)
 
     print(f"  {whole}\n  {small}\n  {slowed}", file=sys.stderr, flush=True)
@@ -122,9 +132,23 @@ def _run(meter: GilMeter, command: Path, nodes: int, size_bytes: int, model: Mod
     return {
         ("serial cost", "s/GB"): whole.serial_s / whole.size_gb,
         ("time with the GIL", "s/GB"): whole.gil_s / whole.size_gb,
+        BARE_LOOP: bare_loop_s / whole.size_gb,
         **counts,
         ("peak memory", "MiB"): whole.peak_mib,
     }
+
+
+def _bare_loop_s(size_bytes: int) -> float:
+    """The CPU time of one thread that hashes and encrypts so many bytes, as a daemon does."""
+    record, sealed = os.urandom(RECORD_MAX_BYTES), bytearray(RECORD_MAX_BYTES + 16)
+    cipher = AESGCM(os.urandom(32))
+    records = max(size_bytes // RECORD_MAX_BYTES, 1)
+
+    began_s = time.thread_time()
+    for number in range(records):
+        blake3(record).digest()
+        cipher.encrypt_into(number.to_bytes(12), record, None, sealed)
+    return (time.thread_time() - began_s) * size_bytes / (records * RECORD_MAX_BYTES)
 
 
 def separate_costs(whole: Transfer, small: Transfer, slowed: Transfer) -> Values:
