@@ -51,6 +51,11 @@ class Pulse:
             send(report)
 
 
+def start_up_pulse() -> Callable[[], None]:
+    """Return a function to call while a node's start advances, which keeps the job waiting."""
+    return partial(Pulse().send, Serving())
+
+
 def clean_up_pulse() -> Callable[[], None]:
     """Return a function to call while a clean-up advances, which keeps the coordinator waiting."""
     return partial(Pulse().send, Leaving())

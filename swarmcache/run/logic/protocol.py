@@ -204,8 +204,9 @@ class Plan(Message):
     def editable(self) -> bool:
         """Whether the cached files get write permission, so that a job's ``cp`` of one has it too.
 
-        A job must not be able to change another job's files. So a shared cache is editable only if
-        the job reaches it through mounts alone, which are read-only.
+        A job should not be able to change another job's files. So a shared cache is editable only
+        if the job's inputs are mounts, which are read-only. That leaves the paths from ``get``
+        open. But otherwise a task of a sweep could not edit its ``cp -r`` of a mounted template.
         """
         if self.shares_cache:
             return self.options.mounts and not self._has_named_input

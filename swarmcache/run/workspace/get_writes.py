@@ -6,7 +6,8 @@ the start of its command until it has saved its files:
     CACHE/.unsaved-SWARM    an empty file that is as old as the job
     CACHE/.saved-states     in a shared or kept cache: the files that need no saving any more
 
-A mark in a cache that no job uses is therefore that of a killed job. ``killed_files`` removes it.
+A mark whose job no longer uses the cache is therefore that of a killed job. ``killed_files``
+removes it once no job uses the cache.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from swarmcache.run.workspace.added_files import (
     REPLACED_COPIES,
@@ -26,9 +29,13 @@ from swarmcache.run.workspace.added_files import (
     is_same_file,
 )
 from swarmcache.run.workspace.kept_cache import FILES_NAME
+from swarmcache.store.records.killed import links_of
 from swarmcache.store.records.written import opened_directory
+from swarmcache.system.confined import status_within
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 from swarmcache.values.locations import VIEW_PREFIX
+from swarmcache.values.views import LOCK_SUFFIX
 
 _MARK_PREFIX = ".unsaved-"
 SAVED_STATES_NAME = ".saved-states"
@@ -65,25 +72,86 @@ def _state_of(path: bytes) -> bytes:
     return b""
 
 
-def marks_in(directory: Path) -> list[Path]:
-    """The marks beside a cache, the oldest first. Raises OSError."""
-    return sorted(directory.glob(_MARK_PREFIX + "*"), key=lambda mark: mark.lstat().st_mtime_ns)
+class KilledWrites(NamedTuple):
+    """The marks of a cache's killed jobs, the oldest first, and the files that those have left."""
+
+    marks: list[Path]
+    files: list[AddedFile]
 
 
-def written_since(mark: Path, on_progress: Callable[[], None]) -> list[AddedFile]:
-    """What jobs have written outside the views since the job of a mark began. Raises OSError."""
-    cache = mark.with_name(FILES_NAME)
-    views = [bytes(path) for path in cache.glob(f"*/{os.fsdecode(VIEW_PREFIX)}*/")]
+def find(
+    directory: Path, on_progress: Callable[[], None], running: Collection[str] = ()
+) -> KilledWrites:
+    """What killed jobs have written outside the views, and nobody has saved. Raises OSError.
 
-    def is_in_view(file: AddedFile) -> bool:
-        """An edit of a tree's hard link shows at the shared path too."""
-        return any(is_same_file(file.path, view + file.original) for view in views)
+    ``running``: the swarms that still use the cache. Each of them saves all that is written after
+    its own start, so only earlier files count. Later ones may also be unfinished.
+    """
+    began_ns = _starts_of_marks(directory)
+    running_marks = {directory / (_MARK_PREFIX + swarm) for swarm in running} & began_ns.keys()
+    marks = sorted(began_ns.keys() - running_marks, key=began_ns.__getitem__)
+    if not marks:
+        return KilledWrites([], [])
 
-    files = Search([], [], bytes(cache), mark.lstat().st_mtime_ns).files(on_progress)
+    since_ns = began_ns[marks[0]]
+    if not running:
+        return KilledWrites(marks, _written_since(since_ns, directory, on_progress))
+
+    until_ns = min((began_ns[mark] for mark in running_marks), default=time.time_ns())
+    files = _written_since(since_ns, directory, on_progress) if since_ns < until_ns else []
+    return KilledWrites(marks, [file for file in files if _is_unchanged_since(until_ns, file)])
+
+
+def _starts_of_marks(directory: Path) -> dict[Path, int]:
+    """When the job of each mark beside a cache began. Raises OSError."""
+    began_ns = {}
+    for mark in directory.glob(_MARK_PREFIX + "*"):
+        with suppress(FileNotFoundError):  # its job has just ended
+            began_ns[mark] = mark.lstat().st_mtime_ns
+    return began_ns
+
+
+def _is_unchanged_since(time_ns: int, file: AddedFile) -> bool:
+    with suppress(FileNotFoundError):
+        return os.lstat(file.path).st_ctime_ns <= time_ns
+    return False
+
+
+def _written_since(
+    since_ns: int, directory: Path, on_progress: Callable[[], None]
+) -> list[AddedFile]:
+    """The unsaved files that jobs have written since a time, and that no view keeps."""
+    files = Search([], [], bytes(directory / FILES_NAME), since_ns).files(on_progress)
     saved = set()
     with suppress(FileNotFoundError):
-        saved.update(mark.with_name(SAVED_STATES_NAME).read_bytes().splitlines())
-    return [file for file in files if not (_state_of(file.path) in saved or is_in_view(file))]
+        saved.update((directory / SAVED_STATES_NAME).read_bytes().splitlines())
+    unsaved = [file for file in files if _state_of(file.path) not in saved]
+
+    views = unsaved_views(directory)
+    return [file for file in unsaved if not any(_has_hard_link(view, file) for view in views)]
+
+
+def unsaved_views(directory: Path) -> list[bytes]:
+    """The views of a cache whose jobs have not saved their files. Raises OSError."""
+    views = []
+    for lock in directory.glob(f"{FILES_NAME}/*/{os.fsdecode(VIEW_PREFIX + b'*' + LOCK_SUFFIX)}"):
+        view = bytes(lock).removesuffix(LOCK_SUFFIX)
+        with closing_fd(os.open(lock.parent, OPEN_DIRECTORY)) as user_fd:
+            if links_of(os.path.basename(view), user_fd):
+                views.append(view)
+    return views
+
+
+def _has_hard_link(view: bytes, file: AddedFile) -> bool:
+    """Whether a view has its own name for a shared file, as after an edit in a tree.
+
+    The symbolic links of a view do not count. They lead to the copies from ``get`` themselves, or
+    to a file server.
+    """
+    with suppress(OSError), closing_fd(os.open(view, OPEN_DIRECTORY)) as view_fd:
+        in_view = status_within(file.original.removeprefix(b"/"), view_fd)
+        return os.path.samestat(in_view, os.lstat(file.path))
+    return False
 
 
 def move_into(
@@ -123,11 +191,9 @@ def _move(path: bytes, top: bytes, below: bytes, cache_stays: bool) -> bool:
             fd = stack.enter_context(opened_directory(directory, fd))
 
         target = b"/proc/self/fd/%d/%s" % (fd, name)
-        if os.path.lexists(target) and not is_same_file(path, target):
-            return False
+        if os.path.lexists(target):
+            return is_same_file(path, target)  # the job's tree may have had a hard link to it
 
-        if os.path.lexists(target):  # the job's tree had a hard link to it
-            return True
         if not cache_stays:
             parent = os.path.dirname(path)
             os.chmod(parent, os.lstat(parent).st_mode | stat.S_IRWXU)

@@ -15,14 +15,12 @@ from __future__ import annotations
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from swarmcache.errors import ConfigError
-from swarmcache.run.logic.protocol import Serving
-from swarmcache.run.reports import Pulse, first_that_fit, listed, send_problem
+from swarmcache.run.reports import first_that_fit, listed, send_problem
 from swarmcache.run.workspace import get_writes
 from swarmcache.run.workspace.kept_cache import FILES_NAME
 from swarmcache.run.workspace.killed_directories import is_own_directory, remove
@@ -76,30 +74,42 @@ def _rescue(directory: Path, on_progress: OnProgress) -> None:
     _rescue_get_writes(directory, on_progress, cache_stays=False)
 
 
-def rescue_from_kept_cache(directory: Path) -> None:
-    """For a job that has just taken over a cache, whose daemon then sees to the views.
+def rescue_from_kept_cache(
+    directory: Path, on_progress: OnProgress, running: Collection[str] = ()
+) -> None:
+    """Save the killed jobs' files from a cache that stays, before a daemon may evict its copies.
 
+    The views are left to that daemon. ``running``: the swarms that still use the cache.
     On a full disk the files and their mark stay, for the next job.
     """
     with suppress(OSError):
-        _rescue_get_writes(directory, partial(Pulse().send, Serving()), cache_stays=True)
+        if not running:  # so no lock is being handed over, and no view need wait for HANDOVER_S
+            for view in get_writes.unsaved_views(directory):
+                os.utime(view + LOCK_SUFFIX, (0, 0))
+    with suppress(OSError):
+        _rescue_get_writes(directory, on_progress, running, cache_stays=True)
 
 
-def _rescue_get_writes(directory: Path, on_progress: OnProgress, *, cache_stays: bool) -> None:
+def _rescue_get_writes(
+    directory: Path, on_progress: OnProgress, running: Collection[str] = (), *, cache_stays: bool
+) -> None:
     """Move out what killed jobs have written into copies from ``get``. Raises OSError.
 
-    No job may be using the cache. If jobs have shared it, the first one's name stands for all.
+    If jobs have shared the cache, the first one's name stands for all. Their marks stay while any
+    job is ``running``, for the files that are left to that job and that it does not save.
     """
-    marks = get_writes.marks_in(directory)
-    files = get_writes.written_since(marks[0], on_progress) if marks else []
+    marks, files = get_writes.find(directory, on_progress, running)
     if files:
         top = _directory_beside(directory, killed_name([bytes(marks[0])]))
         get_writes.move_into(top, files, on_progress, cache_stays=cache_stays)
-    for mark in reversed(marks):
-        mark.unlink()
     if marks and cache_stays:
         get_writes.note_saved(directory, (file.path for file in files))
-    else:
+    if running:
+        return
+
+    for mark in reversed(marks):
+        mark.unlink()
+    if not (marks and cache_stays):
         (directory / get_writes.SAVED_STATES_NAME).unlink(missing_ok=True)
 
 
@@ -118,9 +128,7 @@ def _directory_beside(cache: Path, name: bytes) -> bytes:
 
 def _remove_copies(directory: Path, on_progress: OnProgress) -> None:
     """Remove the daemon's files and all copies outside the views, but nothing of a killed job."""
-    marks = get_writes.marks_in(directory)
-    files = get_writes.written_since(marks[0], on_progress) if marks else []
-    written = {file.path for file in files}
+    written = {file.path for file in get_writes.find(directory, on_progress).files}
     above_written = {above for path in written for above in with_ancestors(os.path.dirname(path))}
 
     for user_directory, names in _user_directories(directory):

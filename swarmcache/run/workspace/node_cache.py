@@ -22,11 +22,11 @@ from __future__ import annotations
 import fcntl
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from swarmcache.run.reports import clean_up_pulse
+from swarmcache.run.reports import clean_up_pulse, start_up_pulse
 from swarmcache.run.workspace import leftovers, owners
 from swarmcache.run.workspace.killed_files import remove_cache, rescue_from_kept_cache
 from swarmcache.system.files.own_directory import open_own_directory
@@ -65,8 +65,7 @@ class NodeCache:
                         return False
 
                     self._found_members = bool(others)
-                    if not others:
-                        rescue_from_kept_cache(self.path)
+                    self._drop_killed(others, start_up_pulse())
                     os.utime(".joining", dir_fd=self.fd)
                     self._joined_ns = self._last_join_ns()
                     owners.clear_owner(self.path)
@@ -77,6 +76,17 @@ class NodeCache:
                 return True
             time.sleep(_JOIN_PAUSE_S)
         return False
+
+    def _drop_killed(self, others: list[str], on_progress: Callable[[], None]) -> None:
+        """Set aside what killed members have written, and only then remove their marks.
+
+        The daemon keeps a job's copies for as long as its mark exists. Raises OSError.
+        """
+        killed = owners.ended_members(self.fd, others)
+        if killed or not others:
+            running = [owners.swarm_of_member(mark) for mark in others]
+            rescue_from_kept_cache(self.path, on_progress, running)
+            owners.remove_members(self.fd, killed)
 
     def had_other_members(self) -> bool:
         """Whether another job has been a member at any time since this one joined."""
@@ -132,7 +142,10 @@ class NodeCache:
         with suppress(OSError):
             os.unlink(self._prefix + self._swarm, dir_fd=self.fd)
             with self._others() as others:
-                if others or not os.path.samestat(os.fstat(self.fd), self.path.lstat()):
+                if not os.path.samestat(os.fstat(self.fd), self.path.lstat()):
+                    return
+                if others:
+                    self._drop_killed(others, clean_up_pulse())
                     return
                 if self._kept:
                     saved = self.path / ".saved"

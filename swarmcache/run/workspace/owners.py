@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -51,22 +51,43 @@ def owner_of(directory_fd: int) -> str | None:
 
 
 def is_reserved(directory_fd: int, is_needed: IsNeeded) -> bool:
-    """Whether a directory whose lock was free must stay with a job. Raises OSError."""
-    return bool(reservations(directory_fd, is_needed))
+    """Whether a directory whose lock was free must stay with a job.
+
+    Removes the marks of ended members. Raises OSError.
+    """
+    needing = reservations(directory_fd, is_needed)
+    remove_members(directory_fd, ended_members(directory_fd, needing))
+    return bool(needing)
 
 
 def reservations(directory_fd: int, is_needed: IsNeeded) -> list[str]:
-    """The marks of the jobs that need a directory. Removes ended members. Raises OSError."""
+    """The marks of the jobs that need a directory. Raises OSError."""
     owner = owner_of(directory_fd)
     found = [_OWNER_LINK] if owner is not None and is_needed(owner) else []
-    for name in os.listdir(directory_fd):
-        if name.startswith(MEMBER_PREFIX):
-            if is_locked(name, directory_fd) or is_needed(name.split("-", 2)[-1]):
-                found.append(name)
-            else:
-                with suppress(FileNotFoundError):
-                    os.unlink(name, dir_fd=directory_fd)
+    for name in _members(directory_fd):
+        if is_locked(name, directory_fd) or is_needed(swarm_of_member(name)):
+            found.append(name)
     return found
+
+
+def ended_members(directory_fd: int, needing: Collection[str]) -> list[str]:
+    """The members' marks that are not among the result of ``reservations``. Raises OSError."""
+    return [name for name in _members(directory_fd) if name not in needing]
+
+
+def remove_members(directory_fd: int, marks: Collection[str]) -> None:
+    """Remove the marks of members. Raises OSError."""
+    for name in marks:
+        with suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=directory_fd)
+
+
+def swarm_of_member(mark: str) -> str:
+    return mark.split("-", 2)[-1]
+
+
+def _members(directory_fd: int) -> list[str]:
+    return [name for name in os.listdir(directory_fd) if name.startswith(MEMBER_PREFIX)]
 
 
 def needed_unless_of(ended_job: str) -> IsNeeded:

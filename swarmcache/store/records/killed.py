@@ -41,7 +41,7 @@ def set_aside(
     nothing to keep. ``remove_unwritten`` gets the result of ``roles_in``. It must leave the ledger,
     without which inputs pass for results.
     """
-    link_directories = _links_of(view, user_fd)
+    link_directories = links_of(view, user_fd)
     view_status = _status(view, user_fd)
     if not (link_directories and view_status and stat.S_ISDIR(view_status.st_mode)):
         return b""
@@ -64,8 +64,11 @@ def set_aside(
     return name
 
 
-def _links_of(view: bytes, user_fd: int) -> list[bytes]:
-    """The directories of links in a view's lock file; none if its job has saved its files."""
+def links_of(view: bytes, user_fd: int) -> list[bytes]:
+    """The directories of links in a view's lock file; none if its job has saved its files.
+
+    Raises OSError.
+    """
     lock = view + LOCK_SUFFIX
     status = _status(lock, user_fd)
     if status is None or not stat.S_ISREG(status.st_mode):

@@ -132,6 +132,19 @@ def test_what_a_killed_job_has_written_into_a_copy_from_get_stays(here):
     assert rerun.stdout == ("9\n" if list(here.directory.glob("cache/*-kept")) else "")
 
 
+@with_caches("kept")
+def test_a_write_into_a_copy_beside_the_tree_is_named_however_young_its_job_was(here):
+    write(here.directory, {"other/input": "in"})
+    job = here.start("--data=OTHER=other")
+    job.ask(f"C=$({SWARMCACHE} get --strict case); {WRITE}; echo tree >$OTHER/result")
+    job.kill()
+
+    tops = here.named_in(here.run("true").stderr)
+
+    found = {path.name: path.read_text() for top in tops for path in results_in(top)}
+    assert found == {"checkpoint": "9\n", "log": "new\n", "result": "tree\n"}
+
+
 @with_caches("new", "permanent")
 def test_a_job_without_output_leaves_the_message_to_the_next(here):
     here.kill_after(WRITE)

@@ -3,14 +3,16 @@
 import errno
 import os
 import shutil
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from swarmcache.errors import DaemonRefused
-from swarmcache.run.workspace import killed_directories, killed_files, leftovers
+from swarmcache.run.workspace import killed_directories, killed_files, leftovers, owners
 from swarmcache.run.workspace.get_writes import UnsavedMark, note_saved
+from swarmcache.run.workspace.node_cache import NodeCache
 from swarmcache.run.workspace.places import Place
 from swarmcache.run.workspace.view_locks import reset_if_killed, take_view
 from swarmcache.store.records.given import GIVEN_PREFIX, encode_given
@@ -148,6 +150,81 @@ def test_a_write_into_a_copy_replaces_nothing_from_the_tree_and_follows_no_link(
     assert sweep(tmp_path) == [f"{KILLED}/{name}" for name in names]
     assert (tmp_path / "base" / KILLED / "d/result").read_text() == "tree"
     assert (tmp_path / "outside/x").read_text() == "original"
+
+
+def take_over(view):
+    """As the next job does with a kept cache. Returns the files that are set aside."""
+    killed_files.rescue_from_kept_cache(view.parents[2], lambda: None)
+    return set_aside_beside(view)
+
+
+def set_aside_beside(view):
+    top = view.parents[3] / KILLED
+    return sorted(str(path.relative_to(top)) for path in top.rglob("*") if path.is_file())
+
+
+@pytest.mark.parametrize("link", ["e", "e/sub"])
+def test_a_link_from_a_view_to_a_copy_does_not_make_its_files_the_trees(view, link):
+    write(view.parent, {"e/sub/result": "1"})
+    (view / link).parent.mkdir(parents=True, exist_ok=True)
+    (view / link).symlink_to(view.parent / link)
+    mark_of(view).set()
+
+    assert take_over(view) == ["e/sub/result"]
+
+
+@pytest.mark.parametrize(("lock", "expected"), [("/links", []), ("\n", ["d/x"]), ("", ["d/x"])])
+def test_an_edit_is_left_to_a_view_only_if_that_will_be_set_aside(view, lock, expected):
+    write(view.parent, {"d/x": "edited"})
+    os.link(view.parent / "d/x", view / "d/x")
+    Path(f"{view}.lock").write_text(lock)
+    mark_of(view).set()
+
+    assert take_over(view) == expected
+
+
+def test_in_a_cache_that_no_job_uses_even_a_young_view_is_reset(view):
+    resets = []
+    os.utime(f"{view}.lock", (time.time() + 3600,) * 2)
+    mark_of(view).set()
+
+    take_over(view)
+    reset_if_killed(bytes(view), resets.append)
+
+    assert resets == [bytes(view)]
+
+
+@pytest.mark.parametrize("event", ["join", "leave"])
+def test_in_a_shared_cache_a_killed_jobs_files_are_safe_before_its_copies_may_go(
+    view, monkeypatch, event
+):
+    monkeypatch.setattr(owners, "needed_by_jobs", lambda _: lambda _: False)
+    cache = view.parents[2]
+
+    def join(job, stack):
+        assert NodeCache(cache, "key", PREFIX + job, kept=False).join(stack)
+
+    with ExitStack() as running, ExitStack() as other:
+        join("8-cd", running)
+        if event == "leave":
+            join("9-ef", other)
+        (member := cache / f"{owners.MEMBER_PREFIX}key-{PREFIX}7-ab").touch()
+        mark_of(view).set()
+        write(view.parent, {"e/earlier": "1"})
+        began_ns = (view.parent / "e/earlier").stat().st_ctime_ns + 1
+        UnsavedMark(cache, f"{PREFIX}8-cd", began_ns).set()
+        write(view.parent, {"e/later": "2"})  # which the running job will save
+        while (later := view.parent / "e/later").stat().st_ctime_ns <= began_ns:
+            later.touch()
+
+        if event == "join":
+            join("9-ef", other)
+        else:
+            other.close()
+
+        assert (set_aside_beside(view), member.exists()) == (["e/earlier"], False)
+
+    assert set_aside_beside(view) == ["e/earlier", "e/later"]
 
 
 def test_on_a_full_disk_a_write_into_a_copy_from_get_stays(view, tmp_path, monkeypatch):
