@@ -145,12 +145,12 @@ def has_unrenewed(disk: Registry, user: User, directory: bytes, changed_ns: int)
         return disk.unrenewed.any_made_before(files, directory, changed_ns)
 
 
-def note_if_wanted(disk: Registry, user: User, version: FileVersion) -> None:
-    """Note the user's copy of another version, if a job may read it."""
+def defer_if_wanted(disk: Registry, user: User, version: FileVersion) -> None:
+    """Defer the replacement of the user's copy of another version, if a job may read it."""
     path = version.path
     if _shows_other_version(disk, user, version) and Readers(disk, user).may_read(path):
         with disk.visiting(user, f"look at {os.fsdecode(path)!r}") as files, disk.replicas.lock:
-            disk.unrenewed.note(files, path)
+            disk.unrenewed.defer(files, path)
 
 
 def has_noted_other_version(disk: Registry, user: User, version: FileVersion) -> bool:

@@ -10,6 +10,7 @@ Invariant: a note counts only while the noted copy is at its path.
 
 from __future__ import annotations
 
+import math
 import os
 from typing import NamedTuple
 
@@ -30,7 +31,7 @@ class _Note(NamedTuple):
     """It concerns the files whose sources have changed at ``since_ns`` or later."""
 
     copy: _Copy
-    since_ns: int
+    since_ns: float
 
 
 class Unrenewed:
@@ -50,12 +51,24 @@ class Unrenewed:
         return (user, directory) in self._by_directory
 
     def note(self, files: UserFiles, path: bytes, *, for_all: bool = False) -> None:
-        """Note the copy at a path. A note ``for_all`` files stays one."""
-        if (copy := _copy_at(files, path)) is None:
-            return
-        noted = self._by_directory.setdefault((files.user, parent_of(path)), {})
-        if for_all or path not in noted or noted[path].copy != copy:
-            noted[path] = _Note(copy, 0 if for_all else copy.made_ns)
+        """Note the copy at a path, whose renewal has begun or failed."""
+        if (copy := _copy_at(files, path)) is not None:
+            self._add(files.user, path, _Note(copy, 0 if for_all else copy.made_ns))
+
+    def defer(self, files: UserFiles, path: bytes) -> None:
+        """Note the copy at a path so that it stays while its new version is fetched.
+
+        The note concerns no other file, since nothing new has come beside the copy yet.
+        """
+        if (copy := _copy_at(files, path)) is not None:
+            self._add(files.user, path, _Note(copy, math.inf))
+
+    def _add(self, user: User, path: bytes, note: _Note) -> None:
+        """Of two notes of one copy, the one that concerns more files stays."""
+        noted = self._by_directory.setdefault((user, parent_of(path)), {})
+        earlier = noted.get(path)
+        if earlier is None or earlier.copy != note.copy or note.since_ns < earlier.since_ns:
+            noted[path] = note
 
     def is_noted(self, files: UserFiles, path: bytes) -> bool:
         """Whether the copy at a path is noted. Drops the note of one that has gone."""

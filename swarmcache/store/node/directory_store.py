@@ -327,7 +327,7 @@ class DirectoryStore:
         """Make the user's copy of another version a ``deferred_copy``, if a job may read it."""
         for disk in self.disks():
             with suppress(DiskFailed), disk.gate.visit():
-                siblings.note_if_wanted(disk, user, version)
+                siblings.defer_if_wanted(disk, user, version)
 
     def deferred_copy(self, user: User, version: FileVersion) -> bytes | None:
         """The user's copy of another version, if that is to stay until its siblings are renewed."""
