@@ -8,7 +8,7 @@ from tests.generated_jobs import ways
 from tests.generated_jobs.differences import Difference, row_for
 from tests.generated_jobs.ending import Ending
 from tests.generated_jobs.history import Change, History
-from tests.generated_jobs.interpreter import content_of
+from tests.generated_jobs.interpreter import content_of, identity
 from tests.generated_jobs.jobs import (
     DAEMONS_OF_ROOT,
     SERVER,
@@ -202,8 +202,9 @@ class Comparison:
         self._result.copies += 1
 
     def _shows_original(self, place):
-        words = ["test", place.path, "-ef", self._server.path_of(place.name)]
-        return self._worlds.command.call("command", words)[0] == 0
+        """The original is examined outside the job, where no mount shows a copy in its place."""
+        original = identity(self._server.path_of(place.name))
+        return bool(original) and self._worlds.command.call("identity", place.path) == original
 
     def _has_mounts(self, path):
         points = self._worlds.command.call("mount_points")

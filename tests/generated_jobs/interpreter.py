@@ -132,6 +132,14 @@ def real_path(path):
     return os.path.realpath(path)
 
 
+def identity(path):
+    """The device and inode of a file; None if there is none."""
+    if not os.path.exists(path):
+        return None
+    status = os.stat(path)
+    return [status.st_dev, status.st_ino]
+
+
 def mount_points():
     with open("/proc/self/mountinfo") as mounts:
         return [line.split()[4] for line in mounts]
