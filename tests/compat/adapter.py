@@ -68,7 +68,7 @@ from swarmcache.membership.logic.sharing import VACANT, Term
 from swarmcache.membership.meeting_place import MeetingPlace
 from swarmcache.membership.rejection_file import RejectionFile
 from swarmcache.run.logic import protocol as run
-from swarmcache.run.workspace import killed_files
+from swarmcache.run.workspace import get_writes, killed_files
 from swarmcache.store.eviction.aliases import remove_dangling_aliases
 from swarmcache.store.records.given import read_given
 from swarmcache.values.locations import jobs_of, private_secret_dir
@@ -129,6 +129,23 @@ def claim(cache, variables, session, user, path):
     cache.disks.all[0].registry.claims.claim(job, [path])
 
 
+def end_job(cache, variables, user):
+    cache.end_jobs([Job(user.uid, jobs_of(variables)[0])])
+
+
+def write_marks(cache, version_id, user, directory, written_s):
+    """Record that a user has prefetched a replica, and that their ``cp`` wrote into a directory."""
+    cache.note_prefetched(version_id, user.name)
+    cache.disks.all[0].index.results.mark(user.uid, [directory], written_s)
+
+
+def read_marks(cache, version_id, user, directory):
+    """Who has prefetched a replica, and when the user last wrote below a directory."""
+    index = cache.disks.all[0].index
+    names = [name for _, name in index.prefetches.among([version_id])]
+    return names, index.results.latest_below(user.uid, directory)
+
+
 def claimants(cache, user, path):
     """The jobs that keep the copy of a path."""
     jobs = cache.disks.all[0].registry.claims.jobs_on([user.uid], path)
@@ -155,6 +172,16 @@ def tell_of_killed(directory):
 def expire_killed(cache, until_s):
     """Remove the killed jobs' directories that were named before this time."""
     cache.disks.all[0].views.remove_told(until_s)
+
+
+def note_saved(directory, path):
+    """What a job stores beside a kept cache when it has saved a file that it wrote into a copy."""
+    get_writes.note_saved(directory, [bytes(path)])
+
+
+def unsaved_writes(directory):
+    """The files that killed jobs have written into the copies of a kept cache."""
+    return [os.fsdecode(file.path) for file in get_writes.find(directory, lambda: None).files]
 
 
 def given_entries(view):

@@ -36,3 +36,4 @@ release_since_0_14 = _each_release_since("0.14.0")  # selections of a prefix, an
 release_until_0_14 = _each_release(until("0.14.0")[1:])  # their archives are unpacked again
 release_since_0_15 = _each_release(after("0.14.0"))  # modes, orders, digests, claims and owners
 release_since_0_16 = _each_release(after("0.15.0"))  # the files of killed jobs
+release_since_0_17 = _each_release(after("0.16.0"))  # marks of prefetches, results and jobs

@@ -61,6 +61,7 @@ def main():
         documents["view"] = jobs.write_view(cluster.directory / "view", target / "view.tar.gz")
         killed = cluster.directory / "killed"
         jobs.write_killed(killed, target / "view.tar.gz", target / "killed.tar.gz")
+        documents["unsaved"] = jobs.write_unsaved(cluster.directory / "unsaved")
         documents["meeting_place"] = jobs.meet(cluster.directory / "job")
         documents["job_directories"] = jobs.directories(cluster.directory / "node")
         documents["hub_cache"] = jobs.write_hub_cache(cluster.directory / "hub")

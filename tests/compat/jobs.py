@@ -127,6 +127,33 @@ def write_killed(root, view_archive, archive):
         tar.add(kept, kept.name)
 
 
+def write_unsaved(base):
+    """The mark that a killed job leaves beside a kept cache, and the record of a saved file."""
+    with _running_job(base, "--keep-cache"):
+        (mark,) = base.glob("*-kept/.unsaved-*")
+        found = {mark.name: {"text": mark.read_text()}}
+
+    saved, records = _write_saved(base), base / "records"
+    records.mkdir()
+    adapter.note_saved(records, saved)
+    text = json.dumps(found | listing(records))
+    return json.loads(text.replace(f'"{saved.stat().st_ino} ', '"@INODE@ '))
+
+
+def restore_unsaved(records, kept, copy):
+    """Leave a kept cache as a killed job would, and put an earlier job's saved file into a copy."""
+    inode = _write_saved(copy).stat().st_ino
+    restore(json.loads(json.dumps(records).replace("@INODE@", str(inode))), kept)
+    for name in records:
+        os.utime(kept / name, (1, 1))
+
+
+def _write_saved(directory):
+    (path := directory / "saved").write_text("8")
+    os.utime(path, ns=(stored.MTIME_NS, stored.MTIME_NS))
+    return path
+
+
 def given_entries(view):
     return wire.plain(sorted(adapter.given_entries(view).items()))
 

@@ -23,6 +23,8 @@ SIZES = {**COMPLETE, "partial": 3 * CHUNK_BYTES + 1000}
 PARTIAL_CHUNKS = [0, 2]
 USER = "alice"
 JOB, SESSION = {"SLURM_JOB_ID": "11", "SLURM_CLUSTER_NAME": "north"}, 4321
+ENDED_JOB = {**JOB, "SLURM_JOB_ID": "12"}
+MARKING_USER, WRITTEN_S = adapter.user(1234, "bob"), 1_700_000_000.5
 KEPT_FOR_JOB, KEPT_FOR_SESSION = b"/nfs/own\xff", b"/swarmcache-s3/store.example/corpora/index"
 
 
@@ -64,6 +66,8 @@ def write_cache(root, archive):
         batch.close()
         cache.make_durable([version(name).version_id for name in COMPLETE])
         assert cache.pin(version("pinned").version_id, os.getuid())
+        large_id = version("large").version_id
+        adapter.write_marks(cache, large_id, MARKING_USER, f"{SOURCES}/out".encode(), WRITTEN_S)
         partial = cache.begin(version("partial"), CHUNK_BYTES)
         write_chunks(partial, "partial", PARTIAL_CHUNKS)
         partial.close()
@@ -105,12 +109,14 @@ def unpack_cache(archive, root):
 
 
 def write_claims(root):
-    """The journal of claims."""
+    """The journal of claims, with the end of a job."""
     owner = adapter.own_user()
     with open_cache(root) as cache:
         adapter.claim(cache, JOB, 0, owner, version("pinned").path)
         adapter.claim(cache, JOB, 0, owner, KEPT_FOR_JOB)
         adapter.claim(cache, {}, SESSION, owner, KEPT_FOR_SESSION)
+        adapter.claim(cache, ENDED_JOB, 0, owner, KEPT_FOR_JOB)
+        adapter.end_job(cache, ENDED_JOB, owner)
     return {
         "journal": (root / ".swarmcache/claims").read_text().replace(boot_id(), "@BOOT_ID@"),
         "user": [owner.uid, owner.name],

@@ -80,3 +80,11 @@ def test_what_a_killed_job_has_written_stays_until_it_expires(release_since_0_16
         assert result.read_text() == "9"
         adapter.expire_killed(cache, math.inf)
         assert not result.parent.exists()
+
+
+def test_what_a_killed_job_has_written_into_a_copy_is_found(release_since_0_17, tmp_path):
+    copy = stored.make_users_directory(tmp_path / "files") / stored.SOURCES.lstrip("/")
+    jobs.restore_unsaved(load(release_since_0_17, "unsaved"), tmp_path, copy)
+    (copy / "result").write_text("9")
+
+    assert adapter.unsaved_writes(tmp_path) == [str(copy / "result")]

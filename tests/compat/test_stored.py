@@ -67,6 +67,16 @@ def test_a_daemon_lists_and_verifies_the_copies(old_cache, index):
     assert sorted(verified.stdout.splitlines()) == sorted(f"{path}: ok" for path in expected)
 
 
+def test_the_index_still_tells_who_has_prefetched_and_written(release_since_0_17, root):
+    stored.unpack_cache(release_since_0_17 / "cache.tar.gz", root)
+    large_id, user = stored.version("large").version_id, stored.MARKING_USER
+
+    with stored.open_cache(root) as cache:
+        marks = adapter.read_marks(cache, large_id, user, stored.SOURCES.encode())
+
+    assert marks == ([user.name], stored.WRITTEN_S)
+
+
 def test_a_rejected_daemon_stays_rejected(release_since_0_4, tmp_path):
     restore(load(release_since_0_4, "rejection"), tmp_path)
 
