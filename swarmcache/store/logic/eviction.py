@@ -134,9 +134,10 @@ def eviction_order(
     |      | if unused for ``cache.min_age_above_share``       | of that user's copies by age      |
     | 7    | All other old copies, and idle partial files      | By age                            |
 
-    *Old* is unused for ``cache.min_age``, and *young* is the rest. A user is above the share only
-    until the copies that go earlier have brought them down to it. *By age* is the least recently
-    used first, except as ``replicas_elsewhere_first`` prefers what other nodes have.
+    *Old* is unused for ``cache.min_age``, and *young* is the rest. ``Shares`` defines the share. A
+    user is above it only until the copies that go earlier have brought them down to it. *By age* is
+    the least recently used first, except as ``replicas_elsewhere_first`` prefers what other nodes
+    have. ``choose_victims`` then spares each copy that the other victims make needless.
 
     A partial file moves up to turn 5 if its user has a later copy in turn 6, since a job may be
     about to open that.
