@@ -121,7 +121,7 @@ class ForgottenFiles(TypedDict):
 
     node: str  # the node's host name; its address if two nodes share a name
     dropped: int  # the number of files that it has removed; for the selected users, if any
-    dropped_bytes: int  # their total size
+    dropped_bytes: int  # their total size, with what jobs had added to the removed directories
     kept: int  # the number of selected files that it could not remove, such as pinned ones
 
 

@@ -90,6 +90,13 @@ class Evictor:
         self._registry.charges.settle()
         self._additions.count(which)
 
+    def count_additions(self) -> None:
+        """Update what jobs have added, as far as the tokens of the walks last. Raises DiskFailed.
+
+        The order is that of all walks, so frequent calls by one user starve no other copy.
+        """
+        self._additions.count(Recount.ALL)
+
     @contextmanager
     def recounting_for(self, demand: Demand) -> Iterator[None]:
         """``recount`` for the block, which evicts for a demand or raises NoSpace.

@@ -294,6 +294,7 @@ def forget(
     """
     for directory in directories:
         directory.registry.trash.empty()
+        directory.evictor.count_additions()
         forgetting = _Forgetting(directory, wanted, force, user)
         among = partial(forget_among, force=force, user=user, files_of=forgetting.files_of)
         for pages, take_away in (
@@ -369,7 +370,7 @@ class _Forgetting:
         return max(files, 1)
 
     def _size_of(self, copy: Selected) -> tuple[int, int]:
-        """The number and the size of the files that go with a whole copy."""
+        """The number and the size of the cached files that go with a whole copy."""
         record = copy.record
         if record.staged and not record.complete:
             return copy.counted(copy.large_files().values())
@@ -396,7 +397,13 @@ class _Forgetting:
             records = [self._copies[key].record for key in gone]
             packs = [pack_id for record in records for pack_id in record.pack_ids]
             self._remover.take_away(packs, math.inf, time.time())
-        return {key: sizes[key] for key in gone}
+        return {key: (sizes[key][0], sizes[key][1] + self._added_and_gone(key)) for key in gone}
+
+    def _added_and_gone(self, key: DirectoryId) -> int:
+        """The bytes that jobs had added to an evicted copy, unless they stay for a running job."""
+        remains = self._directory.registry.get(key)
+        staying_bytes = remains.record.added_bytes if remains else 0
+        return max(self._copies[key].record.added_bytes - staying_bytes, 0)
 
     def parts(self) -> Iterator[list[Surveyed]]:
         """A page for each other copy that has wanted entries, named after the first of them."""

@@ -47,7 +47,8 @@ def matcher(paths: Sequence[bytes]) -> Callable[[bytes], bool]:
 class Survey:
     """One node's answer to a query.
 
-    For a caller who is no admin, it looks at no directory and no process of another user.
+    For a caller who is no admin, it looks at no directory and no process of another user, apart
+    from advancing the daemon's own count of what jobs have added.
     """
 
     def __init__(self, disks: DiskSet, query: SurveyReplicas) -> None:
@@ -69,6 +70,7 @@ class Survey:
         if self._query.per_file:
             yield from self._small_files(copies)
         else:
+            self._disks.for_each(lambda disk: disk.evictor.count_additions())
             yield from map(self._directory, copies)
         yield from self._disks.chain(self._replicas)
 
@@ -110,8 +112,10 @@ class Survey:
         large = (copy.large_files() | copy.separate_files()).values()
         self._note_listed(record, [*copy.cached.kept, *(each.version_id for each in large)])
         if record.complete or record.scope is Scope.EXTRACTION:
-            return [self._item(copy, record.files, record.size_bytes, large)]
-        return [self._item(copy, *copy.counted(large), large)]
+            files, size_bytes = record.files, record.size_bytes
+        else:
+            files, size_bytes = copy.counted(large)
+        return [self._item(copy, files, size_bytes + record.added_bytes, large)]
 
     def _parts(self, copy: Selected) -> Iterator[Selected]:
         """The topmost selected paths inside a copy."""

@@ -83,14 +83,16 @@ def replicas(
     an environment and an unpacked archive have one line each, under the path of the source. A line
     shows the size, the number of nodes that hold it, the time since its last use on any node, and
     its users. The last line is the sum of the others. Its size with all replicas also counts
-    each user's own copy of a directory's small files.
+    each user's own copy of a directory's small files. The size of a whole directory includes what
+    jobs have written into its copy, as last counted.
 
     Each user has the strongest reason for which the copy stays on any node: pinned, claimed or held
     by the job that is named, in use, young if it was used within cache.min_age, or idle. A download
     is unfinished. A file has one time of last use for all its users.
 
     --json has an object for each finished file, also within a directory, with the users of each
-    node. Jobs' trees and the outputs of "cf -d" are not listed; "status" counts them.
+    node, but none for a file that a job has added. Jobs' trees and the outputs of "cf -d" are not
+    listed; "status" counts them.
 
     Root and the user who runs the daemon see the copies of all users, and others see their own. It
     also works on a head node that runs the tracker but no daemon, if you can read the cluster's
@@ -147,6 +149,10 @@ def forget(
     --unused-for. With that option, --node or --user, you may omit PATH to cover all files. The
     originals, the trees of jobs, the files that a running job has added to a copy and the outputs
     of "cf -d" are never removed.
+
+    Files that ended jobs have written into a copy go with it, such as the checkpoint of a killed
+    job. The size that is printed includes them if the whole copy goes, but the number of files does
+    not.
 
     Root and the user who runs the daemon remove the copies of all users, or of those in --user.
     Others remove only their own. It also works on a head node that runs the tracker but no daemon,

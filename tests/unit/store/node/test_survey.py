@@ -1,11 +1,14 @@
 """What ``replicas`` lists on one node, and that ``forget`` names the same."""
 
+import os
 import subprocess
 
 import pytest
 from blake3 import blake3
 
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.wire.control import KeptReplica, ReplicaUser, SurveyReplicas
+from swarmcache.store.directories import additions, job_files
 from swarmcache.store.node.survey import Survey, matcher
 from swarmcache.system.files import in_use
 from swarmcache.tools.cache.replica_list import ReplicaList
@@ -47,6 +50,48 @@ def test_a_directory_or_its_part_is_one_item_with_what_forget_drops(open_cache, 
     assert [(each.path, each.files, each.size_bytes) for each in listed] == expected
     dropped = sum(page.dropped for page in cache.forget(matcher(paths), 0.0))
     assert len(files) == dropped == sum(each.files or 1 for each in listed)
+
+
+def dropped_bytes(cache, **options):
+    return sum(page.dropped_bytes for page in cache.forget(matcher([]), 0.0, **options))
+
+
+@pytest.mark.parametrize("caller", [None, ME])
+@pytest.mark.parametrize("command", ["replicas", "forget"])
+def test_the_size_of_a_directory_includes_what_a_job_has_just_added(open_cache, command, caller):
+    cache = open_cache()
+    checkpoint = Tree("/nfs/set", {"a": b"1"}).get(cache) / "last.pt"
+    checkpoint.write_bytes(os.urandom(300_000))
+    expected_bytes = 1 + 512 * checkpoint.stat().st_blocks
+
+    if command == "replicas":
+        (item,) = survey(cache, caller=caller)
+        assert item.size_bytes == item.own_bytes == expected_bytes
+    else:
+        assert dropped_bytes(cache, user=caller) == expected_bytes
+
+
+def test_forget_does_not_count_the_added_files_that_it_leaves(open_cache, monkeypatch):
+    cache = open_cache()
+    checkpoint = Tree("/nfs/set", {"a": b"1"}).get(cache) / "last.pt"
+    checkpoint.write_bytes(os.urandom(300_000))
+    monkeypatch.setattr(job_files, "running_claimants", lambda *_: {Job(ME.uid, "7")})
+
+    assert dropped_bytes(cache, force=True) == 1
+    assert checkpoint.exists()
+
+
+def test_queries_use_the_last_count_once_the_walks_have_had_their_share(open_cache, monkeypatch):
+    cache = open_cache()
+    copy = Tree("/nfs/set", {"a": b"1"}).get(cache)
+    (copy / "first.pt").write_bytes(os.urandom(300_000))
+    (counted,) = survey(cache, caller=ME)
+    (copy / "second.pt").write_bytes(os.urandom(300_000))
+    monkeypatch.setattr(additions, "TOKENS_MAX", 0)
+
+    (item,) = survey(cache, caller=ME)
+
+    assert item.size_bytes == dropped_bytes(cache, user=ME) == counted.size_bytes > 300_000
 
 
 def test_a_large_file_has_its_own_item_for_what_its_directory_does_not_tell(open_cache):
