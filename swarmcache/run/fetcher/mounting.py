@@ -110,7 +110,8 @@ class Mounting:
 
         kept = {*files, *directories} - self._findings.emptied
         kept.update(path for path in sources.files if exclusions.is_log(os.path.normpath(path)))
-        notices.report_excluded(sources.by_argument, kept)
+        with_recent_work = set(map(os.path.dirname, self._projects.left_out(exclusions)))
+        notices.report_left_out(sources.by_argument, kept, with_recent_work)
         return copying
 
     def _expand(self, paths: Sequence[bytes]) -> Sources:

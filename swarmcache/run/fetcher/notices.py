@@ -7,6 +7,7 @@ import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
+from enum import Enum
 from functools import partial
 from itertools import compress
 
@@ -20,6 +21,13 @@ _TRIED_MAX = 4  # directories, since each costs a request to the file server
 NAMED_MAX = 12  # paths in a message, if the user may want to act on each
 # Installers also leave a few modules that do not compile, such as templates and test data.
 _UNCOMPILED_SHARE_MAX = 0.1
+
+
+class _LeftOut(Enum):
+    """Why nothing of an input is mounted."""
+
+    EXCLUDED = "--exclude or --writable leaves all of it out"
+    RECENT_WORK = "all of it is your recent work, or is left out by --exclude or --writable"
 
 
 class CopiedDirectories:
@@ -76,15 +84,25 @@ class CopiedDirectories:
         return [f"to allow that in one, add for example {option}"]
 
 
-def report_excluded(by_argument: Mapping[bytes, list[bytes]], kept: AbstractSet[bytes]) -> None:
-    """Warn of each argument whose paths are all excluded. ``kept``: the paths that are not."""
-    names = [name for name, paths in by_argument.items() if paths and kept.isdisjoint(paths)]
-    if names:
-        send_problem(
-            f"--mount: nothing of {listed(names)} is cached, because --exclude or --writable"
-            " leaves all of it out",
-            kind="all excluded",
-        )
+def report_left_out(
+    by_argument: Mapping[bytes, list[bytes]],
+    kept: AbstractSet[bytes],
+    with_recent_work: AbstractSet[bytes],
+) -> None:
+    """Warn of the arguments of which nothing is mounted, with one line for each cause.
+
+    ``kept``: the paths of which something is. ``with_recent_work``: the projects with recent work
+    that no option excludes.
+    """
+    by_cause = defaultdict(list)
+    for name, paths in by_argument.items():
+        if paths and kept.isdisjoint(paths):
+            is_only_excluded = with_recent_work.isdisjoint(paths)
+            by_cause[_LeftOut.EXCLUDED if is_only_excluded else _LeftOut.RECENT_WORK].append(name)
+
+    for cause, names in by_cause.items():
+        text = f"--mount: nothing of {listed(names)} is cached, because {cause.value}"
+        send_problem(text, kind=cause.name)
 
 
 def report_databases(databases: Iterable[bytes]) -> None:

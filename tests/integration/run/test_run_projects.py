@@ -65,6 +65,21 @@ def test_leaving_a_path_out_does_not_mount_the_other_recent_work(tmp_path, optio
     assert "matches nothing" not in done.stderr
 
 
+@pytest.mark.parametrize(
+    ("is_recent", "cause"), [(True, "all of it is your recent work"), (False, "--exclude or")]
+)
+def test_run_names_the_cause_for_which_nothing_of_a_project_is_cached(tmp_path, is_recent, cause):
+    project = tmp_path / "calc"
+    put(project, "OUTCAR")
+    age(project)
+    put(project, "INCAR" if is_recent else "OUTCAR")
+    options = [f"--cache-dir={tmp_path}/cache", f"--mount={project}", "--exclude=OUTCAR"]
+
+    done = run(project, *options, "--", "true")
+
+    assert f"nothing of {project} is cached, because {cause}" in done.stderr
+
+
 def test_exclude_and_writable_take_globs_and_paths_and_copy_none_of_that(tmp_path):
     nfs = tmp_path / "nfs"
     left_out = {"a/f", "b/f", "c/f", "d/x.ckpt", "d/e/f", "g[1]/f", "h/1.tmp"}
