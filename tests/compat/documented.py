@@ -24,7 +24,7 @@ MEMBERS = {
         *("path", "asked", "cached", "usable", "hit", "reason", "reason_code"),
         *("size_bytes", "from_peers_bytes", "from_file_server_bytes"),
     },
-    "Hold": {"held", "release"},
+    "Hold": {"answer", "held", "release"},
     "Progress": {
         *("index", "asked", "size_bytes", "from_peers_bytes", "from_file_server_bytes"),
         *("recovered_bytes", "peers", "waiting_for"),

@@ -70,6 +70,14 @@ def test_python_names_and_parameters_still_exist():
     assert found == []
 
 
+def test_a_release_would_freeze_each_documented_member():
+    """An attribute that only ``__init__`` sets needs an annotation in its class for that."""
+    described = interfaces.python_api()["swarmcache"]
+
+    for name, members in documented.MEMBERS.items():
+        assert members - described[name]["members"].keys() == set(), name
+
+
 def test_the_frozen_python_names_are_those_of_the_manual():
     """``test_docs.py`` checks that the manual has all of ``__all__``."""
     page = (DOCS / "reference/python-api.md").read_text()

@@ -60,6 +60,8 @@ class Hold:
     pickled hold has only the path: the process that took the hold releases it.
     """
 
+    answer: Answer
+
     def __init__(self, answer: Answer, release: Callable[[], None] | None = None) -> None:
         self.answer = answer
         self._release = release
