@@ -28,7 +28,8 @@ def job_cgroups_of(pid: int, job: str | None = None) -> set[str]:
     """The paths of the jobs' cgroups that contain a process, in all hierarchies.
 
     With ``job``, an id from ``jobs_of``, none that has another number: a container's cgroup, such
-    as ``/containers/9``, looks like that of a job.
+    as ``/containers/9``, looks like that of a job. A cgroup above Slurm's steps counts whatever
+    its name: ``/job_48/step_0`` is accepted for job 47, as a heterogeneous job needs.
     """
     matches = filter(None, map(_JOB_CGROUP.match, procfs.cgroups_of(pid)))
     return {
