@@ -202,7 +202,8 @@ def run(
     The exit code is COMMAND's. It is 1 if an input is unusable, --data could only give a writable
     original, --encrypt cannot be met, or written files cannot be saved. It is 4 if a result
     could not be copied to a mounted path and was saved instead. It is 2 for a usage error,
-    126 if COMMAND cannot be executed, and 127 if it is not found.
+    126 if COMMAND cannot be executed, and 127 if it is not found. If a signal kills COMMAND, "run"
+    cleans up and then dies of the same signal.
     """
     execute(prepare_run, locals())
 
