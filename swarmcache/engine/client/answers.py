@@ -6,7 +6,7 @@ Imported on every cache hit, so its own imports must be fast: see ``local_socket
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable, SwarmcacheError
 
@@ -34,6 +34,7 @@ class Answer(str):
       transferred bytes came from.
     * ``copy_path``: where the copy is stored, under the source's real path.
     * ``replaced``: the call replaced the user's copy of another version.
+    * ``removed_indexes``: the names of the indexes of jobs that went for this call.
     * ``changed_ns``: the ctime of a cached file's source.
     * ``deferred``: the former version is still at the path. No caller of ``get`` sees this.
     """
@@ -49,6 +50,7 @@ class Answer(str):
         "hit",
         "reason",
         "reason_code",
+        "removed_indexes",
         "replaced",
         "size_bytes",
         "source_bytes",
@@ -61,6 +63,7 @@ class Answer(str):
     copy_path: bytes
     deferred: bool
     hit: bool
+    removed_indexes: tuple[bytes, ...]
     replaced: bool
     usable: bool
     reason: str
@@ -90,6 +93,7 @@ class Answer(str):
         self.copy_path = path if cached else b""
         self.hit = hit
         self.replaced = self.deferred = False
+        self.removed_indexes = ()
         self.changed_ns = 0
         self.usable = usable
         self.reason = reason
@@ -192,9 +196,11 @@ class NewCopy(Answer):
         return new
 
 
-def removed_indexes_note(names: list[bytes]) -> str:
+def removed_indexes_note(names: Sequence[bytes]) -> str:
     """The warning that names a job's indexes which went with the former versions of their files."""
-    listed = ", ".join(repr(os.fsdecode(name)) for name in names)
+    listed = ", ".join(repr(os.fsdecode(name)) for name in sorted(names)[:NAMED_MAX])
+    if len(names) > NAMED_MAX:
+        listed += f" and {len(names) - NAMED_MAX:,} more"
     return f"removed {listed}, which a job had built for a former version"
 
 

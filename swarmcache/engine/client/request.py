@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import time
 
-from swarmcache.engine.client.answers import Answer, NewCopy, NoCopy, Progress
+from swarmcache.engine.client.answers import Answer, NewCopy, NoCopy, Progress, removed_indexes_note
 from swarmcache.engine.client.files.exchanges import Exchanges, reported
 from swarmcache.engine.client.files.source import Relayed
 from swarmcache.engine.client.names import absolute
@@ -142,11 +142,14 @@ class SiblingCheck:
         """Yield each answer once its siblings are current, and else a fallback."""
         for found in answers:
             answer = self._check(found) if isinstance(found, NewCopy) else found
+            removed_indexes = answer.removed_indexes
             if self._unrenewed and (failure := self._failure_affecting(answer)):
-                yield self._fall_back(answer, failure.answer)
-                continue
-            if answer.cached and DATA_VARIABLE in os.environ:
+                answer = self._fall_back(answer, failure.answer)
+            elif answer.cached and DATA_VARIABLE in os.environ:
                 self._follow(answer)
+            if removed_indexes:
+                note = removed_indexes_note(removed_indexes)
+                answer.reason = "; ".join(filter(None, (answer.reason, note)))
             yield answer
 
     def _failure_affecting(self, answer: Answer) -> Failure | None:
@@ -212,9 +215,7 @@ class SiblingCheck:
             )
 
         may_link = new.deferred and self._failure_affecting(new) is None
-        answer = self._link(new) if may_link else new
-        siblings.remove_outdated_indexes(answer)
-        return answer
+        return self._link(new) if may_link else new
 
     def _link(self, new: NewCopy) -> Answer:
         """Put a deferred copy in place. The answer keeps the figures of its transfer."""
@@ -226,6 +227,7 @@ class SiblingCheck:
         if linked.cached:
             linked.hit &= new.hit
             linked.replaced = True
+            linked.removed_indexes += new.removed_indexes
             linked.reason = linked.reason or new.reason
             linked.from_peers_bytes += new.from_peers_bytes
             linked.from_file_server_bytes += new.from_file_server_bytes

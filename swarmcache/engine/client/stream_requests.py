@@ -70,7 +70,9 @@ class StreamRequest(_OwnConnection):
         self, connections: Connections, source: Source, wait_s: float | None, *, progress: bool
     ) -> None:
         fields = {"streamed": True, "hold": _HOLD, "cancellable": connections.cancellable}
-        line = get_line(source.real_path, wait_s, progress=progress, **fields)
+        line = get_line(
+            source.real_path, wait_s, progress=progress, alias=source.link or None, **fields
+        )
         super().__init__(connections, line, [source])
 
     def release(self) -> None:

@@ -26,7 +26,6 @@ from msgspec import Struct
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.batches import file_size_bytes, opened_sources
 from swarmcache.engine.client.daemon_client import AnyPath, BaseClient
-from swarmcache.engine.client.files.reports import Reports
 from swarmcache.engine.client.files.source import Relayed, Source, open_source
 from swarmcache.engine.client.holds import Hold, held_copy, silence_limit_s
 from swarmcache.engine.client.local_socket import (
@@ -60,9 +59,7 @@ from swarmcache.errors import (
     DaemonRefused,
     DaemonUnavailable,
     SourceUnreadable,
-    SwarmcacheError,
 )
-from swarmcache.values.locations import INDEX_SUFFIXES
 
 AHEAD_MAX = 64  # each takes a connection and a file descriptor of the daemon
 BATCHED_AHEAD_MAX = 2 * BATCH_FILES_MAX  # no batch begins further ahead than so many files
@@ -337,24 +334,10 @@ class FileStream:
             reply = self._ask(source, end_s)
             self._refused = reply.get("answer") == "original"
             if (answer := held_copy(name, source, reply)) is not None:
-                self._remove_outdated_indexes(answer, end_s)
                 return answer
         check_cancelled()
         self._release_current()
         return None
-
-    def _remove_outdated_indexes(self, answer: Answer, end_s: float | None) -> None:
-        """Have the daemon remove the indexes that jobs have built for a file's former version.
-
-        A batch replaces no copy, so its files are spared these calls.
-        """
-        copies = {os.fsencode(answer), answer.copy_path}  # an alias has indexes of its own
-        paths = (copy + suffix for copy in copies for suffix in INDEX_SUFFIXES)
-        with suppress(OSError, SwarmcacheError):
-            indexes = {
-                path: (os.lstat(path).st_ino, b"") for path in filter(os.path.lexists, paths)
-            }
-            Reports(self._client.connections, end_s or math.inf).send(indexes, "remove_indexes")
 
     def _ask(self, source: Source, end_s: float | None) -> dict[str, Any]:
         """Send the request for the current file, and return its final reply."""

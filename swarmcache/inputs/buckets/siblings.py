@@ -1,8 +1,7 @@
 """The check of ``engine/client/files/siblings.py`` for a new copy of an object.
 
 An outdated copy beside it is fetched again if that adds little to the caller's wait.
-Any other file that differs from the bucket stays, with a warning, except for a job's index of a
-former version.
+Any other file that differs from the bucket stays, with a warning.
 
 Invariant: no copy is removed, because a running job may have it as its input.
 """
@@ -26,7 +25,6 @@ from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.buckets.failures import RequestFailed
 from swarmcache.inputs.buckets.urls import BucketUrl, LiteralUrl
 from swarmcache.values.batches import batches
-from swarmcache.values.locations import INDEX_SUFFIXES
 
 _SECOND_NS = 10**9  # the endpoint tells when an object has changed only in whole seconds
 _OUTAGE_MAX_S = 5.0  # the caller's own object is there already
@@ -67,11 +65,6 @@ class ObjectSiblings(Siblings):
         """Renew these files in batches, and return whether the others are worth a check too."""
         siblings = self._oldest_first(names)
         has_renewed = False
-
-        for url, status in siblings:
-            if url.endswith(INDEX_SUFFIXES):  # the daemon tells which of them jobs have built
-                path = os.path.join(self._directory, os.path.basename(url))
-                self._indexes_of_jobs[path] = (status.st_ino, url)
 
         for batch in batches(siblings, SAMPLE_MAX):
             outdated = list(filter(None, side_by_side(self._if_outdated, batch)))
@@ -141,6 +134,7 @@ class ObjectSiblings(Siblings):
             affordable.append(url)
 
         for update in self._get(affordable):
+            self._new.removed_indexes += update.removed_indexes
             if not update.cached:
                 self._give_up(f"the copy of {update.asked!r} is outdated: {update.reason}")
         return bool(affordable)

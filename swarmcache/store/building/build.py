@@ -22,11 +22,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from itertools import chain
 
 from blake3 import blake3
 from msgspec import Struct
-from msgspec.structs import replace
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.logic.overlaps import NOTHING
@@ -48,7 +48,7 @@ from swarmcache.store.directories.checks import CopyCheck, missing_large_files
 from swarmcache.store.directories.dependents import redirect_links
 from swarmcache.store.directories.editor import rescued_path
 from swarmcache.store.directories.file_digests import digests_in
-from swarmcache.store.directories.job_indexes import JobIndexes
+from swarmcache.store.directories.job_indexes import IndexSearch, JobIndexes
 from swarmcache.store.directories.registry import Registry, held_replicas
 from swarmcache.store.directories.single_files import is_in_use
 from swarmcache.store.directories.surplus import SurplusFinder
@@ -77,7 +77,6 @@ class FinishedCopy(Struct, frozen=True):
     originals: list[tuple[bytes, str]]
     directory_id: DirectoryId = NO_DIRECTORY
     scanned_s: float = 0.0  # when its scan began, by the wall clock
-    removed_indexes: Sequence[bytes] = ()  # the names of those of jobs that this build has removed
 
     @classmethod
     def of(cls, disk: Registry, record: Record) -> FinishedCopy:
@@ -114,7 +113,6 @@ class Build:
         self.directory = directory
         self._disk = disk = directory.registry
         self._disks = disks
-        self._job_indexes = job_indexes
         self._cached = cached
         self._snapshot = snapshot
         self._site = site
@@ -154,7 +152,7 @@ class Build:
 
         self.room = Room(directory, disks, cached, record, self._plan, self._common)
         self._unlinked: set[bytes] = set()  # the files that were to be linked, but are written
-        self._removed_indexes: list[bytes] = []
+        self._before_copy = partial(job_indexes.before_copy, search=IndexSearch())
         self.segments = [i for i in range(len(segments)) if i not in record.checksums]
         self.written = WrittenFiles(
             disk, cached, record, source, snapshot, self._plan, self.room.spend
@@ -169,7 +167,7 @@ class Build:
             with disk.visiting(record.user, self._doing) as files:
                 try:
                     writer = Writer(
-                        disk, record, self._listing, self._precedence, files, self._job_indexes
+                        disk, record, self._listing, self._precedence, files, self._before_copy
                     )
                     replaced = writer.replaced
                     yield files, writer
@@ -212,7 +210,6 @@ class Build:
             self._precedence.publish(cached.listing)
             plan.forget_evicted_files()
 
-        self._remember_large_files()
         self.room.start()
 
         fetched = [index for index in self.segments if index not in record.site_links]
@@ -231,13 +228,6 @@ class Build:
             disk.editor.make_directories(record.root + b"/x", record.user)
             for entry, clearing in plan.cleared:
                 writer.clear(entry, clearing)
-
-    def _remember_large_files(self) -> None:
-        """Let the indexes of jobs outlive the large files that are replaced by the same bytes."""
-        user, root = self._record.user, self._record.root
-        for entry in self._plan.fetched.values():
-            alike = (entry.real_path(root), entry.size_bytes, entry.mtime_ns)
-            self._job_indexes.remember_if_alike(self._disk, user, *alike)
 
     def _unchanged_digests(self) -> bytes:
         """The digests of all small files, with zeros for the segments that have none yet."""
@@ -399,7 +389,7 @@ class Build:
         disk.packs.add_donor(self._cached)
         hold(record.directory_id)
         self._end()
-        return replace(FinishedCopy.of(disk, record), removed_indexes=self._removed_indexes)
+        return FinishedCopy.of(disk, record)
 
     def _remove_surplus(self, files: UserFiles, writer: Writer) -> bool:
         """Remove what the source has lost, and return whether all names of the snapshot exist.
@@ -409,7 +399,7 @@ class Build:
         """
         disk, record, cached = self._disk, self._record, self._cached
         check = CopyCheck(disk, record, self._listing, files)
-        finder = SurplusFinder(disk, cached, self._precedence, files, self._job_indexes)
+        finder = SurplusFinder(disk, cached, self._precedence, files)
         hashes = check.directory_hashes(self._precedence)
         survey = finder.survey(lost=self._old_listing is None)
         if survey.surplus:
@@ -417,8 +407,6 @@ class Build:
                 redirect_links(disk, files, record.user, survey.surplus, record.root)
             for path in reversed(survey.surplus):
                 writer.remove(path)
-            removed = sorted(finder.indexes.intersection(writer.replaced))
-            self._removed_indexes += filter(None, map(record.name_of, removed))
             hashes = check.directory_hashes(self._precedence)
             survey = finder.survey()
         whole = (

@@ -16,7 +16,6 @@ requests for single files take as well.
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import ExitStack
 from functools import partial
@@ -30,14 +29,16 @@ from swarmcache.errors import LocalError
 from swarmcache.store.building.planning import is_replica_for
 from swarmcache.store.building.site_files import SiteFile
 from swarmcache.store.directories.checks import CopyCheck
-from swarmcache.store.directories.job_indexes import JobIndexes
+from swarmcache.store.directories.job_indexes import Place, content_at, content_behind, content_of
 from swarmcache.store.directories.registry import Registry
 from swarmcache.store.directories.single_files import make_parents
 from swarmcache.store.directories.surplus import winner_at
 from swarmcache.store.files.open_paths import paths_in_use
 from swarmcache.store.files.user_files import UserFiles, is_directory, is_writable
+from swarmcache.store.logic.stale_indexes import UNKNOWN, Arrival, Content
 from swarmcache.store.records.owners import ScanPrecedence, outdated
 from swarmcache.store.records.record import Listing, Record, Scope
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.system.files.disk_calls import write_all
 from swarmcache.values.ids import VersionId
 from swarmcache.values.locations import LINK_MTIME_NS
@@ -56,9 +57,10 @@ class Writer:
         listing: Listing,
         precedence: ScanPrecedence,
         files: UserFiles,
-        job_indexes: JobIndexes,
+        before_copy: Callable[[Place, bool, Callable[[], Arrival]], None],
     ) -> None:
-        self._job_indexes = job_indexes
+        """``before_copy``: that of ``JobIndexes``."""
+        self._before_copy = before_copy
         self._disk = disk
         self._record = record
         self._listing = listing
@@ -104,6 +106,9 @@ class Writer:
 
         if self._may_stay_a_directory(entry) and self._is_entered(path):
             return
+        if entry.kind is Kind.FILE:  # the link will hide what the path has shown
+            arrival = Arrival(Content(entry.size_bytes), _changed_ns(entry))
+            self._before_copy(self._place(entry.name), True, lambda: arrival)
         source = entry.real_path(self._record.root)
         self._disk.editor.link_to_original(self._files, self._record, path, source)
 
@@ -251,7 +256,6 @@ class Writer:
                 return True
             if self._disk.editor.replica_at(path, present):
                 return False
-            self._remember(path, present)
             with files.new_link_to(fd) as scratch:
                 self._put(file.ours, scratch)
         return True
@@ -308,8 +312,7 @@ class Writer:
             return False
 
         is_alike = not writable and files.is_copy(status, entry)
-        is_same = is_alike and files.read(path, len(data)) == bytes(data)
-        if status is not None and is_same:
+        if status is not None and is_alike and files.read(path, len(data)) == bytes(data):
             index = self._listing.index_of(entry.name)
             version_id = self._disk.editor.replica_at(path, status)
             if version_id is None and self._attributes.correct_file(index, entry, status):
@@ -317,8 +320,6 @@ class Writer:
             if version_id is not None and is_replica_for(self._disk, version_id, entry):
                 return True
 
-        if is_same or (status is not None and stat.S_ISLNK(status.st_mode)):
-            self._remember(path, status)
         if status is not None and not writable:
             self._disk.editor.rescue_hidden_edit(files, path, entry, data.tobytes)
         self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
@@ -352,17 +353,11 @@ class Writer:
             self._files.directory(path, make=True)
             return
 
-        self._remember(path, status)
         text = self._check.link_text(entry)
         if text is not None:
             self._put_symlink(entry, text, status)
         elif entry.kind is Kind.HARD_LINK:
             self._put_hard_link(entry)
-
-    def _remember(self, path: bytes, status: os.stat_result | None) -> None:
-        """Let a job's index outlive the entry at a path, if its successor shows the same bytes."""
-        if status is not None:
-            self._job_indexes.remember(self._disk, self._record.user, path)
 
     def _put_symlink(self, entry: Entry, text: bytes, status: os.stat_result | None) -> None:
         if self._may_stay_a_directory(entry) and is_directory(status):
@@ -398,7 +393,27 @@ class Writer:
                 self.replaced.append(path)
             if is_writable(status):
                 self._remove_journals(entry)
+            arrival = partial(self._arrival, entry, scratch)
+            self._before_copy(self._place(entry.name), status is not None, arrival)
             self._disk.editor.replace(self._files, path, scratch)
+
+    def _place(self, name: bytes) -> Place:
+        return Place(self._disk, self._record.user, self._record.path_of(name))
+
+    def _arrival(self, entry: Entry, scratch: str) -> Arrival:
+        """What an entry's path shows once a scratch file or link is renamed to it."""
+        file = self._listing.get(entry.target) if entry.kind is Kind.HARD_LINK else entry
+        return Arrival(self._content_of(entry, scratch), _changed_ns(file))
+
+    def _content_of(self, entry: Entry, scratch: str) -> Content:
+        if entry.kind is Kind.HARD_LINK:
+            return content_at(self._place(entry.target)) or UNKNOWN
+        if (text := self._check.link_text(entry)) is not None:
+            return content_behind(self._place(entry.name), text)
+
+        flags, directory_fd = os.O_RDONLY | os.O_CLOEXEC, self._disk.replicas.root.partial_fd
+        with closing_fd(os.open(scratch, flags, dir_fd=directory_fd)) as fd:
+            return content_of(fd, self._disk)
 
     def _remove_journals(self, entry: Entry) -> None:
         """Remove the SQLite journals that a job has left beside a file that is to be replaced.
@@ -429,3 +444,10 @@ class Writer:
         """Raise SourceChanged unless this scan may change the entry at a path."""
         if winner_at(self._disk, self._precedence, path, status) is not Winner.THIS:
             raise outdated(path)
+
+
+def _changed_ns(entry: Entry | None) -> int:
+    """When the original of a file last changed; 0 for any other entry."""
+    if entry is None or entry.kind is not Kind.FILE:
+        return 0
+    return entry.ctime_ns or entry.mtime_ns

@@ -11,14 +11,12 @@ Functions and methods raise LocalError.
 from __future__ import annotations
 
 import os
-from collections.abc import Container
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.wire.local import Outdated, Treatment
 from swarmcache.store.directories.dependents import redirect_links
-from swarmcache.store.directories.job_indexes import JobIndexes
 from swarmcache.store.directories.registry import Registry
 from swarmcache.store.directories.single_files import has_other_version
 from swarmcache.store.files.user_files import is_directory
@@ -121,20 +119,6 @@ class Readers:
                 or disk.in_use([key])
             )
         return self._wanted[cached]
-
-
-def remove_outdated_index(
-    job_indexes: JobIndexes, disk: Registry, user: User, path: bytes, inodes: Container[int]
-) -> bool:
-    """Remove a file if it is a job's index of a former version, and return whether it was."""
-    with disk.visiting(user, f"remove {os.fsdecode(path)!r}") as files:
-        status = files.status(path)
-        if status is None or status.st_ino not in inodes:
-            return False
-        if not job_indexes.is_outdated(disk, files, path, status):
-            return False
-        disk.editor.remove(files, path)
-    return True
 
 
 def has_unrenewed(disk: Registry, user: User, directory: bytes, changed_ns: int) -> bool:

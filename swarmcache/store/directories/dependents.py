@@ -75,6 +75,19 @@ def _dependents(
                     yield record.path_of(name)
 
 
+def listed_links_to(cached: CachedDirectory, path: bytes) -> set[bytes]:
+    """The paths in a copy that may be symbolic links to a path, also through each other."""
+    links = _links_of(cached)
+    found: set[bytes] = set()
+    targets = [path] if links else []
+    while targets:
+        target = targets.pop()
+        further = {link for kind in Kind for link in links.get((kind, target), ())} - found
+        found |= further
+        targets += further
+    return found
+
+
 def _links_of(cached: CachedDirectory) -> dict[tuple[Kind, bytes], list[bytes]]:
     """The paths of a copy's links, by their kind and the path that each leads to."""
     record, listing = cached.record, cached.listing
@@ -88,5 +101,7 @@ def _links_of(cached: CachedDirectory) -> dict[tuple[Kind, bytes], list[bytes]]:
             elif entry.kind is Kind.HARD_LINK:
                 target = record.path_of(entry.target)
                 links.setdefault((entry.kind, target), []).append(record.path_of(entry.name))
+            elif entry.source and entry.large:
+                links.setdefault((entry.kind, entry.source), []).append(record.path_of(entry.name))
         _links[listing] = links
     return links

@@ -56,6 +56,8 @@ class TreeEditor:
         # them. Otherwise they belong to the copy in which they were.
         self.is_for_run = False
         self.on_replica_replaced: Callable[[User, bytes], None] = lambda user, path: None
+        # Is told the user, the replica, and whether its link replaces an entry.
+        self.before_link: Callable[[User, Replica, bool], None] = lambda *_: None
         self._replicas = replicas
         self._copies = replicas.copies
         self._half_linked: set[str] = set()  # scratch links that a disk failure may have left
@@ -258,6 +260,8 @@ class TreeEditor:
         self._half_linked.add(scratch)
         with disk_errors(f"link {shown}"), self.files(user) as files:
             replaceable = self._release(files, replica)
+            if replaceable or files.status(path) is None:
+                self.before_link(user, replica, bool(replaceable))
             with self._removing_extra_links(files, [path]):
                 link = partial(tree.link, user, path, object_at, scratch_at, replaceable)
                 self._put(user, path, link)
@@ -426,6 +430,12 @@ class TreeEditor:
         else:
             self._rescue(files, path)
             self._discard(files, path)
+
+    def remove_added(self, files: UserFiles, path: bytes) -> bool:
+        """``remove`` for a file that a job has added, which needs no lock; whether it is gone."""
+        self._rescue(files, path)
+        files.unlink(path)
+        return files.status(path) is None
 
     def _discard(self, files: UserFiles, path: bytes) -> None:
         """Remove a file or link. A replica stays for other users and nodes, without this user's

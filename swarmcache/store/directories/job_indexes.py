@@ -1,12 +1,12 @@
-"""Recognises an index that a job has built from a former version of a cached file.
+"""Removes the index that a job has built for a file, when that file's path gets other bytes.
 
 Example: samtools stores ``ref.fa.fai`` beside the copy of ``ref.fa``. Then the original changes,
 and the next job gets the new version. samtools would trust the old index, and print wrong bases.
 
 Only ``INDEX_SUFFIXES`` count. Any other file, such as ``last.pt.scores``, may be a job's result.
 
-A later copy need not have other bytes: ``chmod`` or ``ln`` of the original makes a new version too,
-and a build makes an alias again. So a path's content is remembered before such a replacement.
+The decision (``logic/stale_indexes.py``) is made once, just before a user's path gets a copy, so a
+crash leaves no old index beside new bytes. A hit that changes nothing decides nothing.
 """
 
 from __future__ import annotations
@@ -15,145 +15,285 @@ import os
 import stat
 import threading
 import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 from blake3 import blake3
 
-from swarmcache.directories.logic.provenance import has_mtime
+from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.errors import DiskFailed
+from swarmcache.store.directories.dependents import listed_links_to
 from swarmcache.store.directories.registry import Registry
 from swarmcache.store.files.user_files import UserFiles
-from swarmcache.system.files.server_stat import birth_ns
+from swarmcache.store.index.rows import Replica
+from swarmcache.store.logic.stale_indexes import UNKNOWN, Arrival, Content, is_stale
+from swarmcache.system.files.descriptors import closing_fd
+from swarmcache.values.ids import VersionId
 from swarmcache.values.locations import INDEX_SUFFIXES
 from swarmcache.values.paths import is_below, parent_of
 
 _LINKS_MAX = 8  # between a name and its copy; it ends a loop
-REMEMBERED_MAX = 16_384  # paths, of about 500 bytes each; the oldest is forgotten first
+# A directory of this size takes about as long to list as it takes to try each suffix for one file.
+BYTES_PER_TRIAL = 4096
+ALIASES_MAX = 16_384  # the oldest is forgotten first, and its index then stays
+REMOVALS_MAX = 16_384  # a request names at most so many
 
 
-class _Step(NamedTuple):
-    """A symbolic link on the way from a name to its copy, or that copy."""
+class Place(NamedTuple):
+    """A path in a user's directory on one disk."""
 
     disk: Registry
+    user: User
     path: bytes
-    born_ns: int
+
+    def visiting(self) -> AbstractContextManager[UserFiles]:
+        return self.disk.visiting(self.user, f"look at {os.fsdecode(self.path)!r}")
 
 
-class _Shown(NamedTuple):
-    """A path has shown the content with this digest at least between these times."""
+class Removal(NamedTuple):
+    """The index at ``path`` has gone because ``file`` got a copy. ``at_s`` is monotonic."""
 
-    digest: bytes
-    since_ns: int
-    until_ns: int
+    at_s: float
+    user: User
+    file: bytes
+    path: bytes
 
 
-class JobIndexes:
-    """Judges the indexes on all disks of a node. Paths are those of the sources.
+class IndexSearch:
+    """Finds the names of indexes for one request.
 
-    Thread-safe. Methods raise OSError and LocalError.
+    It tries each suffix until that has cost as much as a listing of the directory, and then lists
+    that once. So neither one file of a large directory nor all of them are slow.
     """
 
     def __init__(self) -> None:
-        self._shown: dict[tuple[User, bytes], _Shown] = {}
+        self._listed: dict[Place, set[bytes]] = {}  # by directory, the paths with such a suffix
+        self._trials: Counter[Place] = Counter()
+
+    def beside(self, file: Place) -> list[bytes]:
+        """The paths that exist and are named like an index of a file."""
+        directory = Place(file.disk, file.user, parent_of(file.path))
+        paths = (file.path + suffix for suffix in INDEX_SUFFIXES)
+        if directory not in self._listed:
+            self._trials[directory] += 1
+            with directory.visiting() as files:
+                status = files.status(directory.path + b"/.")
+                if status and status.st_size > BYTES_PER_TRIAL * self._trials[directory]:
+                    return list(filter(files.status, paths))
+
+                names = files.names(directory.path) if status else ()
+            found = {directory.path + b"/" + it for it in names if it.endswith(INDEX_SUFFIXES)}
+            self._listed[directory] = found
+
+        listed = self._listed[directory]
+        return [path for path in paths if path in listed] if listed else []
+
+
+class JobIndexes:
+    """Removes the stale indexes on all disks of a node. Paths are those of the sources.
+
+    Thread-safe. Methods raise OSError and LocalError. They take no lock of a disk, so the caller
+    may have one.
+    """
+
+    def __init__(self) -> None:
+        # Clients make the aliases, and no record lists them. So these are from the requests.
+        self._aliases: dict[tuple[User, bytes], set[bytes]] = {}
+        self._removals: deque[Removal] = deque(maxlen=REMOVALS_MAX)
         self._lock = threading.Lock()
 
-    def is_outdated(
-        self, disk: Registry, files: UserFiles, path: bytes, status: os.stat_result
-    ) -> bool:
-        """Whether a job has added an index before its file had its present content."""
-        file, suffix = os.path.splitext(path)
-        if suffix not in INDEX_SUFFIXES:
-            return False
+    def watch(self, disk: Registry) -> None:
+        """Act before each link that a user gets to a replica on a disk."""
+        disk.editor.before_link = partial(self._before_link, disk)
+        disk.editor.links.before_new_links = partial(self._before_new_links, disk)
 
-        user, editor = files.user, disk.editor
-        is_edited_copy = (user, path) in disk.replicas.copies or editor.is_link(files, path)
-        if is_edited_copy or not editor.is_of_job(files, path, status):
-            return False
-        built_ns = status.st_ctime_ns
-        return built_ns < self._since_ns(user, _steps_to_copy(disk, user, file), built_ns)
-
-    def remember(self, disk: Registry, user: User, path: bytes) -> None:
-        """Remember what a path shows, before it gets a copy or link that may show the same."""
-        steps = _steps_to_copy(disk, user, path)
-        if not steps or (digest := _digest_of(user, steps[-1])) is None:
-            return
-
-        shown = _Shown(digest, self._since_ns(user, steps), time.time_ns())
+    def note_alias(self, user: User, path: bytes, alias: bytes) -> None:
+        """Remember that an alias may lead to the copy of a path."""
         with self._lock:
-            self._shown.pop((user, path), None)
-            self._shown[user, path] = shown
-            if len(self._shown) > REMEMBERED_MAX:
-                del self._shown[next(iter(self._shown))]
+            self._aliases[user, path] = self._aliases.pop((user, path), set()) | {alias}
+            if len(self._aliases) > ALIASES_MAX:
+                del self._aliases[next(iter(self._aliases))]
 
-    def remember_if_alike(
-        self, disk: Registry, user: User, path: bytes, size_bytes: int, mtime_ns: int
+    def removed_since(self, user: User, since_s: float) -> list[Removal]:
+        """The removals of a user's indexes since a time by ``time.monotonic``."""
+        with self._lock:
+            recent = takewhile(lambda removal: removal.at_s >= since_s, reversed(self._removals))
+            return [removal for removal in recent if removal.user == user]
+
+    # --- the events -----------------------------------------------------------------------------
+
+    def _before_link(self, disk: Registry, user: User, replica: Replica, replaces: bool) -> None:
+        def arrival() -> Arrival:
+            stored = disk.replicas.objects.manifest(replica.version_id)
+            with closing_fd(disk.replicas.objects.open(replica.version_id)) as fd:
+                content = content_of(fd, disk, replica.version_id)
+            return Arrival(content, stored[0].changed_ns if stored else 0)
+
+        self.before_copy(Place(disk, user, replica.path), replaces, arrival, IndexSearch())
+
+    def _before_new_links(
+        self, disk: Registry, user: User, versions: Sequence[FileVersion]
     ) -> None:
-        """``remember`` a copy if the version that is to replace it has its size and mtime."""
-        with disk.visiting(user, f"look at {os.fsdecode(path)!r}") as files:
-            status = files.status(path)
-        if status and status.st_size == size_bytes and has_mtime(status.st_mtime_ns, mtime_ns):
-            self.remember(disk, user, path)
+        """The paths of these versions show nothing yet."""
+        search = IndexSearch()
+        for version in versions:
+            place = Place(disk, user, version.path)
+            arrival = partial(Arrival, Content(version.size_bytes), version.changed_ns)
+            self._remove_stale(place, [place, *self._aliases_of(place)], arrival, search)
 
-    def _since_ns(self, user: User, steps: list[_Step], built_ns: int = 0) -> int:
-        """When the first step began to show its present content; 0 if there is none.
+    def before_alias(self, copy: Place, alias: bytes, changed_ns: int) -> None:
+        """Act before a client makes an alias, or leads it from another file to this copy."""
+        place = copy._replace(path=alias)
+        with place.visiting() as files:
+            text = files.link_text(alias)
+            if text is None and files.status(alias) is not None:
+                return  # the alias gets another path
+        if text is None or _target_of(place, text) != copy:
 
-        What was remembered before ``built_ns`` says nothing about an index of that time.
+            def arrival() -> Arrival:
+                return Arrival(content_at(copy) or UNKNOWN, changed_ns)
+
+            self._remove_stale(place, [place], arrival, IndexSearch())
+
+    def before_copy(
+        self, place: Place, replaces: bool, arrival: Callable[[], Arrival], search: IndexSearch
+    ) -> None:
+        """Act before a file or link is put at a path. ``replaces``: an entry is there.
+
+        ``arrival`` is called only if a job has added an index.
         """
-        since_ns = 0
-        for step in steps:
-            shown = self._shown.get((user, step.path))
-            if shown and built_ns <= shown.until_ns and shown.digest == _digest_of(user, steps[-1]):
-                return max(since_ns, shown.since_ns)
-            since_ns = max(since_ns, step.born_ns)
-        return since_ns
+        links = _listed_links_to(place) if replaces else []
+        self._remove_stale(place, [place, *links, *self._aliases_of(place)], arrival, search)
+
+    def _aliases_of(self, place: Place) -> list[Place]:
+        aliases = self._aliases.get((place.user, place.path), ())
+        return [place._replace(path=alias) for alias in aliases]
+
+    def _remove_stale(
+        self, place: Place, names: list[Place], arrival: Callable[[], Arrival], search: IndexSearch
+    ) -> None:
+        """Remove the stale indexes of those ``names`` that are this place or lead there."""
+        for name in names:
+            with nullcontext() if name.disk is place.disk else suppress(DiskFailed):
+                indexes = _added_by_jobs(name, search.beside(name))
+                if not indexes or place not in _way_from(name):
+                    continue
+
+                former, new = content_at(place), arrival()
+                for index, built_ns in indexes.items():
+                    if is_stale(built_ns, former, new):
+                        self._remove(name._replace(path=index), place.path)
+
+    def _remove(self, index: Place, file: bytes) -> None:
+        with index.visiting() as files:
+            if not index.disk.editor.remove_added(files, index.path):
+                return
+        with self._lock:
+            self._removals.append(Removal(time.monotonic(), index.user, file, index.path))
 
 
-def _steps_to_copy(disk: Registry, user: User, path: bytes) -> list[_Step]:
-    """The way from a path to its copy. Empty if it shows none, or one of unknown age."""
-    steps = []
+def _added_by_jobs(beside: Place, paths: list[bytes]) -> dict[bytes, int]:
+    """The ctime of each of these paths that a job has added. An edited copy is not added."""
+    disk = beside.disk
+    unlisted = [path for path in paths if (beside.user, path) not in disk.replicas.copies]
+    if not unlisted:
+        return {}
+
+    with beside.visiting() as files:
+        return {
+            path: status.st_ctime_ns
+            for path in unlisted
+            if (status := files.status(path)) and not disk.editor.replica_at(path, status)
+            if disk.editor.is_of_job(files, path, status)
+        }
+
+
+def _listed_links_to(place: Place) -> list[Place]:
+    """The symbolic links in the user's cached directories that may lead to a place."""
+    disk, user, path = place
+    copies = {cached: other for other in disk.holds.disks for cached in other.covering(user, path)}
+    if disk.holds.holders:  # a large file may be a link to a replica at another path
+        holders = disk.holds.holders_of(disk.replicas.index.versions_of(path))
+        copies |= {cached: other for cached, other in holders.items() if cached.record.user == user}
+
+    found: set[Place] = set()
+    for cached, its_disk in copies.items():
+        with suppress(DiskFailed), its_disk.gate.visit():
+            found.update(Place(its_disk, user, it) for it in (path, *listed_links_to(cached, path)))
+    return list(found - {place})
+
+
+def _way_from(start: Place) -> Iterator[Place]:
+    """A place, and those in the cache through which its symbolic links lead."""
+    place: Place | None = start
     for _ in range(_LINKS_MAX + 1):
-        with disk.visiting(user, f"look at {os.fsdecode(path)!r}") as files:
-            status = files.status(path)
-            if status is None or disk.editor.is_of_job(files, path, status):
-                return []
-            born_ns = birth_ns(files.directory(parent_of(path)), os.path.basename(path))
-            link_text = files.link_text(path)
-
-        steps.append(_Step(disk, path, born_ns))
-        if link_text is None:
-            return steps if born_ns and stat.S_ISREG(status.st_mode) else []
-
-        directory = disk.replicas.tree.path(user, parent_of(path))
-        found = _located(disk, user, os.path.normpath(os.path.join(directory, link_text)))
-        if found is None:
-            return []
-        disk, path = found
-    return []
+        if place is None:
+            return
+        yield place
+        with place.visiting() as files:
+            text = files.link_text(place.path)
+        place = None if text is None else _target_of(place, text)
 
 
-def _located(disk: Registry, user: User, target: bytes) -> tuple[Registry, bytes] | None:
-    """The disk of a path in the user's part of the cache, and the path of its source."""
-    for other in disk.holds.disks:
-        top = other.replicas.tree.directory(user)
+def _target_of(link: Place, text: bytes) -> Place | None:
+    """Where a symbolic link with this text leads; None if that is outside the user's cache."""
+    directory = os.path.dirname(link.disk.replicas.tree.path(link.user, link.path))
+    target = os.path.normpath(os.path.join(directory, text))
+    for disk in link.disk.holds.disks:
+        top = disk.replicas.tree.directory(link.user)
         if is_below(target, top):
-            return other, target[len(top) :]
+            return Place(disk, link.user, target[len(top) :])
     return None
 
 
-def _digest_of(user: User, copy: _Step) -> bytes | None:
-    """A digest of a copy's content; None if that is unknown.
+def content_at(start: Place) -> Content | None:
+    """What a path shows; None if nothing. That of an original behind a link is ``UNKNOWN``."""
+    *_, place = _way_from(start)
+    editor = place.disk.editor
+    with place.visiting() as files:
+        status = files.status(place.path)
+        if status is None:
+            return None
+        if not stat.S_ISREG(status.st_mode):
+            return UNKNOWN
+        if editor.is_of_job(files, place.path, status):
+            return Content(status.st_size)
+        if status.st_size > PACKED_FILE_MAX_BYTES:
+            return _of_replica(status.st_size, place.disk, editor.linked_replica(files, place.path))
+
+        data = files.read(place.path, status.st_size)
+    return Content(status.st_size) if data is None else _of_data(data)
+
+
+def content_behind(link: Place, text: bytes) -> Content:
+    """What a symbolic link with this text would show."""
+    target = _target_of(link, text)
+    return (target and content_at(target)) or UNKNOWN
+
+
+def content_of(fd: int, disk: Registry, version_id: VersionId | None = None) -> Content:
+    """The content of an open file, which may be a replica.
 
     A small file is hashed, since it may be a replica at one time and from a pack at another.
     """
-    disk, path = copy.disk, copy.path
-    with disk.visiting(user, f"look at {os.fsdecode(path)!r}") as files:
-        if (status := files.status(path)) is None:
-            return None
-        if status.st_size <= PACKED_FILE_MAX_BYTES:
-            content = files.read(path, status.st_size)
-            return None if content is None else blake3(content).digest()
+    size_bytes = os.fstat(fd).st_size
+    if size_bytes > PACKED_FILE_MAX_BYTES:
+        return _of_replica(size_bytes, disk, version_id)
+    return _of_data(os.pread(fd, size_bytes, 0))
 
-        version_id = disk.editor.linked_replica(files, path)
-        found = disk.replicas.objects.manifest(version_id) if version_id else None
-    return None if found is None else found[1].root
+
+def _of_data(data: bytes) -> Content:
+    return Content(len(data), blake3(data).digest())
+
+
+def _of_replica(size_bytes: int, disk: Registry, version_id: VersionId | None) -> Content:
+    stored = disk.replicas.objects.manifest(version_id) if version_id else None
+    if stored is None:
+        return Content(size_bytes)
+    return Content(size_bytes, stored[1].root, stored[1].layout.chunk_size_bytes)

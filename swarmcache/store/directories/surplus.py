@@ -5,7 +5,7 @@ request for ``/data`` must remove it, but not the ``/data/result`` that a job ha
 
 The surplus is what an earlier snapshot or an overlapping copy lists, links to replicas, and the
 symbolic links that requests for single files leave. Anything else was added by a job, and stays
-unless it is in a directory that the source has lost, or an index of a former version of its file.
+unless it is in a directory that the source has lost.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from msgspec import Struct, field
 from swarmcache.directories.logic.recency import Winner
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import SourceChanged
-from swarmcache.store.directories.job_indexes import JobIndexes
 from swarmcache.store.directories.registry import Registry
 from swarmcache.store.files.user_files import UserFiles
 from swarmcache.store.records.owners import ScanPrecedence, outdated
@@ -120,8 +119,6 @@ class NameCount:
 class SurplusFinder:
     """Finds the surplus of one copy. For one thread.
 
-    ``indexes``: the outdated indexes of jobs that it has come across.
-
     Methods raise OSError and LocalError, and SourceChanged if a rescan is needed.
     """
 
@@ -131,9 +128,7 @@ class SurplusFinder:
         cached: CachedDirectory,
         precedence: ScanPrecedence,
         files: UserFiles,
-        job_indexes: JobIndexes,
     ) -> None:
-        self._job_indexes = job_indexes
         self._disk = disk
         self._cached = cached
         self._record = cached.record
@@ -141,7 +136,6 @@ class SurplusFinder:
         self._precedence = precedence
         self._files = files
         self._copies = [cached, *disk.overlapping(cached)]
-        self.indexes: set[bytes] = set()
 
     def survey(self, *, lost: bool = False) -> NameComparison:
         """Compare the copy with its snapshot.
@@ -232,9 +226,6 @@ class SurplusFinder:
 
         editor = self._disk.editor
         if not editor.is_of_job(self._files, path, status):
-            return True
-        if self._job_indexes.is_outdated(self._disk, self._files, path, status):
-            self.indexes.add(path)
             return True
         # A job may have created it after the source lost it.
         if editor.is_work_file(self._files, path, status):

@@ -24,9 +24,9 @@ from swarmcache.directories.logic.plan import is_version
 from swarmcache.directories.logic.recency import PassedCheck
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.refusals import RefusedRequest
-from swarmcache.engine.wire.local import Outdated, Outdating, ResultFile, Treatment
+from swarmcache.engine.wire.local import Outdated, Outdating, ResultFile
 from swarmcache.engine.wire.snapshot import DirectorySource, Snapshot
-from swarmcache.errors import DiskFailed, NoSpace
+from swarmcache.errors import CacheDirUnusable, DiskFailed, NoSpace
 from swarmcache.store.building.admission import NoRoom
 from swarmcache.store.building.build import Build, FinishedCopy
 from swarmcache.store.building.disk import Disk
@@ -35,7 +35,7 @@ from swarmcache.store.building.site_files import SiteFiles, site_copies
 from swarmcache.store.cache_directory import results, siblings
 from swarmcache.store.directories import single_files
 from swarmcache.store.directories.checks import CopyCheck, missing_large_files
-from swarmcache.store.directories.job_indexes import JobIndexes
+from swarmcache.store.directories.job_indexes import JobIndexes, Place
 from swarmcache.store.directories.registry import LargeFileHolds, Registry
 from swarmcache.store.directories.surplus import SurplusFinder
 from swarmcache.store.records.owners import ScanPrecedence
@@ -64,7 +64,7 @@ class DirectoryStore:
         """``directories`` returns the cache directories that are in use."""
         self._directories = directories
         self.holds = LargeFileHolds()
-        self._job_indexes = JobIndexes()
+        self.job_indexes = JobIndexes()
         self._builds: dict[DirectoryId, Build] = {}
 
     def disks(self) -> list[Registry]:
@@ -188,7 +188,7 @@ class DirectoryStore:
             else:
                 last, cached.last_full_check = cached.last_full_check, None
                 found = check.examine(full, last)
-                finder = SurplusFinder(disk, cached, full, files, self._job_indexes)
+                finder = SurplusFinder(disk, cached, full, files)
                 if found is None or finder.finds_surplus(found.unlisted):
                     return False
                 cached.last_full_check = found
@@ -272,12 +272,8 @@ class DirectoryStore:
         """Remove or note the copies that a client has found outdated; return those that stay.
 
         For a directory, returns the links in it that were removed for the repair of a corrupt
-        replica (``hidden``), and that only a new request can restore. For a job's indexes, returns
-        those that were removed.
+        replica (``hidden``), and that only a new request can restore.
         """
-        if request.treatment is Treatment.REMOVE_INDEXES:
-            return self._remove_outdated_indexes(request, user)
-
         staying: list[bytes] = []
         for disk in self.disks():
             top = disk.replicas.tree.directory(user)
@@ -292,25 +288,14 @@ class DirectoryStore:
                             staying += [top + each for each in given_up]
         return staying
 
-    def _remove_outdated_indexes(self, request: Outdated, user: User) -> list[bytes]:
-        """Remove the paths that are a job's indexes of former versions, and return them."""
-        removed = []
-        for disk, path in product(self.disks(), request.paths):
-            top = disk.replicas.tree.directory(user)
-            if is_below(path, top):
-                source = path[len(top) :]
-                if siblings.remove_outdated_index(
-                    self._job_indexes, disk, user, source, request.inodes
-                ):
-                    removed.append(path)
-        return removed
-
-    def keep_indexes_if_same(self, user: User, version: FileVersion) -> None:
-        """Before a version replaces the user's copy: let jobs' indexes stay if the bytes do."""
-        alike = (version.path, version.size_bytes, version.mtime_ns)
+    def before_alias(self, user: User, version: FileVersion, copy: bytes, alias: bytes) -> None:
+        """``JobIndexes.before_alias`` for a version. ``copy``: its path in the cache."""
         for disk in self.disks():
-            with suppress(DiskFailed):
-                self._job_indexes.remember_if_alike(disk, user, *alike)
+            if is_below(copy, disk.replicas.tree.directory(user)):
+                with suppress(CacheDirUnusable):  # the cache cannot have the alias at that path
+                    disk.replicas.tree.path(user, alias)
+                    place = Place(disk, user, version.path)
+                    self.job_indexes.before_alias(place, alias, version.changed_ns)
 
     def has_unrenewed_beside(
         self, user: User, version: FileVersion, alias: bytes | None = None
@@ -418,7 +403,7 @@ class DirectoryStore:
         def plan_on(directory: Disk, cached: CachedDirectory) -> Build:
             site_here = site if site and site.disk is directory.registry else None
             arguments = (cached, source, snapshot, scanned_s, writable, site_here)
-            return Build(directory, self.disks, self._job_indexes, *arguments)
+            return Build(directory, self.disks, self.job_indexes, *arguments)
 
         try:
             return self._begin(blank, plan_on)

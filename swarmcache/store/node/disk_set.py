@@ -324,6 +324,7 @@ class DiskSet:
         self.all = tuple(directories)
         for directory in self.all:
             directory.store.hooks = self.hooks
+            self.trees.job_indexes.watch(directory.registry)
             if self._several:
                 directory.account.is_one_of_several = True
         self.trees.holds.set_disks([disk.registry for disk in self.all])

@@ -17,7 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import groupby
 
@@ -45,6 +45,7 @@ class UserLinks:
         self._index = store.index
         self._tree = store.tree
         self._objects = store.objects
+        self.before_new_links: Callable[[User, Sequence[FileVersion]], None] = lambda *_: None
 
     def fillable(self, user: User, versions: Iterable[FileVersion]) -> list[FileVersion]:
         """Those versions that may be linked for a user although no request has just seen them.
@@ -83,6 +84,7 @@ class UserLinks:
         allowed = self.fillable(user, versions)
         objects = {version.path: object_name(version.version_id) for version in allowed}
         self._give_up_hidden(user, objects)
+        self.before_new_links(user, allowed)
         return self._tree.link_all(user, objects, self._objects.fd)
 
     def _give_up_hidden(self, user: User, paths: Iterable[bytes]) -> None:

@@ -29,6 +29,7 @@ from swarmcache.engine.client.files.source import (
     Source,
     check_copy,
     give_up_copies,
+    is_alias_due_beside_index,
     is_same,
     keep_requested_name,
 )
@@ -365,10 +366,13 @@ class Exchanges:
         changed = _changed_among(fetched)  # the fetch may have taken long
 
         for position, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
+            exchange.removed_indexes += found.removed_indexes.get(position, ())
             if position in found.timed_out:
                 self._fall_back(exchange, found.reason, found.reason_code)
             elif copy is None or check_copy(copy, exchange.source) != "":  # missing or unusable
                 self._missed.append(exchange)
+            elif exchange.source.link and is_alias_due_beside_index(copy, exchange.source):
+                self._missed.append(exchange)  # only a single request names the alias to the daemon
             elif position not in found.fetched:
                 size_bytes = exchange.source.size_bytes
                 answer = Answer(exchange.asked, copy, cached=True, hit=True, size_bytes=size_bytes)
@@ -551,7 +555,7 @@ class Exchanges:
             self._report(exchange.progress)
 
         source = exchange.source
-        answer.changed_ns = source.changed_ns
+        answer.changed_ns, answer.removed_indexes = source.changed_ns, exchange.removed_indexes
         if answer.cached and exchange.asked not in self._roots:
             answer = self._with_requested_name(answer, source)
         self._sources.answered.append(source)

@@ -20,7 +20,12 @@ import os
 import stat
 
 from swarmcache.system.linux import O_PATH
-from swarmcache.values.locations import ALIASES_DIRECTORY, LINK_MTIME_NS, LINK_PREFIX
+from swarmcache.values.locations import (
+    ALIASES_DIRECTORY,
+    INDEX_SUFFIXES,
+    LINK_MTIME_NS,
+    LINK_PREFIX,
+)
 
 
 def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tuple[bytes, bool]:
@@ -43,6 +48,18 @@ def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tup
     numbered = b"/%s/%d-%d/" % (ALIASES_DIRECTORY.encode(), directory.st_dev, directory.st_ino)
     below = numbered + b"/".join(filter(None, link.split(b"/")[-2:]))
     return user_dir + below, _put_alias(user_dir, below, copy)
+
+
+def is_due_beside_index(alias: bytes, copy: bytes) -> bool:
+    """Whether an alias does not lead to a copy yet, and a file is named like its index."""
+    try:
+        target = os.path.normpath(os.path.join(os.path.dirname(alias), os.readlink(alias)))
+    except OSError:
+        target = None
+    if target == copy:
+        return False
+    indexes = (alias + suffix for suffix in INDEX_SUFFIXES)
+    return any(os.access(path, os.F_OK) and not os.path.islink(path) for path in indexes)
 
 
 def replace_link(path: bytes, target: bytes) -> None:

@@ -60,6 +60,7 @@ class Exchange(_Conversation):
         self.attempts = 0
         self.progress: Progress | None = None
         self.reused = False
+        self.removed_indexes: tuple[bytes, ...] = ()  # by all of its requests
 
     def original(self, reason: str, reason_code: str) -> Answer:
         """Return the fallback: the path of the source, under the requested name."""
@@ -121,6 +122,7 @@ class Exchange(_Conversation):
         )
         answer.deferred = message.get("deferred") is True
         answer.replaced = answer.deferred or message.get("replaced") is True
+        self.removed_indexes += _names_of(message.get("removed_indexes", []))
         return answer
 
 
@@ -188,6 +190,9 @@ class Found:
         positions = fields.get("read", ())
         self.read_bytes = dict(zip(positions, fields.get("read_bytes", ()), strict=False))
         self.timed_out = set(fields.get("timed_out", ()))
+        self.removed_indexes: dict[int, tuple[bytes, ...]] = {}
+        for position, paths in fields.get("removed_indexes", ()):
+            self.removed_indexes[position] = _names_of(paths)
         self.replied_ns = int(fields.get("replied_ns", 0))
         self.reason = str(fields.get("reason", ""))
         self.reason_code = str(fields.get("reason_code", ReasonCode.OTHER))
@@ -328,6 +333,11 @@ def get_line(
 def look_up_line(count: int, wait_s: float | None, **fields: object) -> bytes:
     """Encode a ``LookUp`` request."""
     return request_line("look_up", count=count, wait_s=_finite(wait_s), **fields)
+
+
+def _names_of(paths: list[Any]) -> tuple[bytes, ...]:
+    """The last components of the paths in a reply. Raises BadMessage."""
+    return tuple(os.path.basename(path_of(path)) for path in paths)
 
 
 def _finite(wait_s: float | None) -> float | None:

@@ -133,9 +133,15 @@ class Renewal:
     def _replace_as_selection(self, paths: list[bytes]) -> list[bytes]:
         """Renew small files in one request, in which they travel in packs. Returns the rest."""
         if paths:
-            answers = self._select(self._sources(paths))
+            answers = self._noting_indexes(self._select(self._sources(paths)))
             self.renewed |= {answer.copy_path for answer in answers}.intersection(paths)
         return [path for path in paths if path not in self.renewed]
+
+    def _noting_indexes(self, renewed: Iterable[Answer]) -> list[Answer]:
+        """Let the new copy name the indexes of jobs that have gone for these answers."""
+        answers = list(renewed)
+        self._new.removed_indexes += tuple(name for it in answers for name in it.removed_indexes)
+        return answers
 
     def _replace(self, paths: list[bytes]) -> None:
         """Renew each copy by itself. If that fails, it is removed or stays outdated."""
@@ -200,7 +206,7 @@ class Renewal:
         roots = {path: os.path.dirname(path) for path in sources if path not in links}
         connections, left_s = self._reports.connections, time_left_s(self._reports.end_s)
         arguments = (connections, sources, left_s, None, roots)
-        return list(Exchanges(*arguments, hold=self._hold, defers=defers).run())
+        return self._noting_indexes(Exchanges(*arguments, hold=self._hold, defers=defers).run())
 
     def _among(self, paths: Iterable[bytes]) -> Differing:
         return {path: self._outdated[path] for path in paths}

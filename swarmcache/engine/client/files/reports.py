@@ -30,8 +30,7 @@ class Reports:
 
         "keep" only tells copies from a job's own files. "remove_unwanted" spares those that a job
         may read, and "remove" does not. "note" and "note_for_all" make other requests wait for
-        their renewal. These return the copies that stay, and "remove_indexes" the job's files that
-        went.
+        their renewal. These return the copies that stay.
         """
         named: Differing = {}
         paths = iter(differing)

@@ -408,6 +408,13 @@ def check_copy(path: bytes, source: Source) -> str:
     return ""
 
 
+def is_alias_due_beside_index(copy: bytes, source: Source) -> bool:
+    """Whether the alias of a link is yet to be led to its copy, and has an index beside it."""
+    with IMPORTING:
+        from swarmcache.engine.client.files.link_names import is_due_beside_index
+    return is_due_beside_index(copy.removesuffix(source.real_path) + source.link, copy)
+
+
 def keep_requested_name(answer: Answer, source: Source) -> Answer:
     """Give the answer for a cached symbolic link the link's name: see ``link_names.py``."""
     if VIEW_PREFIX in source.real_path:  # the shared copy lacks the job's neighbours and edits

@@ -21,7 +21,7 @@ from swarmcache.engine.client.files.siblings import SAMPLE_MAX
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
 from swarmcache.engine.daemon.upkeep.maintenance import SWEEP_STEPS
-from swarmcache.engine.wire.local import Outdated, Pin, Treatment, Verify
+from swarmcache.engine.wire.local import Outdated, Pin, Rm, Treatment, Verify
 from testbed.box import wait_until
 from tests.support.directories.kept_files import touch
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
@@ -791,14 +791,30 @@ def test_an_iterator_removes_a_jobs_index_of_a_former_version(client, tmp_path):
     assert {path.name for path in copy.glob("*.*")} == {"a.scores", "b.fai"}
 
 
-def test_a_jobs_index_is_found_without_a_listing(client, tmp_path, monkeypatch):
-    monkeypatch.setattr(siblings, "BYTES_PER_LS", 0)
-    monkeypatch.setattr(siblings.Siblings, "check", lambda _: None)
-    reference = write(tmp_path / "ref.fa", "old")
-    copy = get(client, reference)
-    add_files(copy.parent, "ref.fa.fai")
-    rewrite(reference)
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("text", ["old", "new"])
+def test_the_index_of_an_alias_goes_if_that_leads_to_other_bytes(client, tmp_path, text, is_listed):
+    first, second = write(tmp_path / "v1/ref", "old"), write(tmp_path / "v2/ref", text)
+    (link := tmp_path / "ref.fa").symlink_to(first)
+    directory = get_list(client, [link, first, second]).parent
+    add_files(directory, "ref.fa.fai")
+    link.unlink()
+    link.symlink_to(second)
 
-    client.get(reference, strict=True)
+    answer, *_ = client.get_many([link, first] if is_listed else [link], strict=True)
 
-    assert texts(copy.parent) == {"ref.fa": "newer"}
+    assert (directory / "ref.fa.fai").exists() == (text == "old")
+    assert ("removed 'ref.fa.fai'" in answer.reason) == (text == "new")
+
+
+def test_a_batch_names_the_indexes_of_files_that_changed_after_their_removal(client, tmp_path):
+    files = [write(tmp_path / str(number), "old") for number in range(8)]
+    directory = get_list(client, files).parent
+    add_files(directory, "0.fai", "1.fai")
+    list(ask(client.connections, Rm([bytes(file) for file in files])))
+    rewrite(files[1])
+
+    answers = client.get_many(files, strict=True)
+
+    assert [path.name for path in directory.glob("*.fai")] == ["0.fai"]
+    assert [number for number, it in enumerate(answers) if "'1.fai'" in it.reason] == [1]

@@ -18,7 +18,6 @@ from swarmcache import Client, aio
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from swarmcache.inputs.buckets.siblings import ObjectSiblings
 from testbed.box import wait_until
-from tests.support.directories.kept_files import touch
 from tests.support.inputs.buckets import FILES, MIB, content, store
 from tests.support.inputs.mock_bucket import Pause, Refuse
 from tests.support.local_daemons import COMMAND, LocalDaemons
@@ -356,7 +355,6 @@ def test_a_jobs_index_beside_a_replaced_object_goes(bucket, client):
     store(bucket, "i/", {"ref": b"v1"})
     directory = Path(client.get(bucket.url("i/ref"))).parent
     (directory / "ref.fai").write_bytes(b"the job's")
-    touch(directory)  # the new copy is born in a later tick of the kernel's clock
     store(bucket, "i/", {"ref": b"v2"})
 
     copy = client.get(bucket.url("i/ref"))

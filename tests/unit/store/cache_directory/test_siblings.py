@@ -18,7 +18,6 @@ from tests.support.directories.cached_trees import (
     user_of,
     version_of,
 )
-from tests.support.directories.kept_files import touch
 from tests.support.disk_helpers import ME
 
 __all__ = ["open_cache"]  # fixture
@@ -159,62 +158,3 @@ def test_a_replacement_is_deferred_only_for_a_running_job(open_cache, runs):
     assert cache.trees.deferred_copy(ME, version_of(b"/d/file", b"old")) is None
     # The download may fail, and nothing new is beside the old copy yet.
     assert not cache.trees.has_unrenewed_beside(ME, NEWER)
-
-
-def add(path):
-    """Write a job's file, in an earlier tick of the kernel's clock than what follows."""
-    path.unlink(missing_ok=True)
-    path.write_text("by a job")
-    touch(path)
-    touch(path.parent)
-    return path
-
-
-def test_an_update_removes_the_indexes_of_changed_files_and_of_links_to_them(open_cache):
-    cache = open_cache()
-    same = {"same": b"same", "latest": Link(b"sub/ref"), "loop": Link(b"loop")}
-    copy = Tree("/d", {"sub/ref": b"old", **same}).get(cache)
-    going, staying = ["latest.fai", "sub/ref.fai"], ["same.fai", "loop.fai", "sub.idx", "own.fai"]
-    for name in (*going, *staying, "own"):
-        add(copy / name)
-
-    tree = Tree("/d", {"sub/ref": b"new", **same})
-    build = tree.begin(cache)
-    tree.fill(cache, build)
-
-    assert build.commit().removed_indexes == list(map(os.fsencode, going))
-    assert [name for name in (*going, *staying) if (copy / name).exists()] == staying
-
-
-@pytest.mark.parametrize("built_for", [b"old", b"new"])
-def test_after_a_rollback_only_the_remembered_content_keeps_its_index(open_cache, built_for):
-    cache = open_cache()
-    path = Path(store(cache, b"/d/ref", b"old")).with_suffix(".fai")
-    add(path)
-    cache.trees.keep_indexes_if_same(ME, version_of(b"/d/ref", b"old"))
-    touch(path.parent)
-    store(cache, b"/d/ref", b"new")
-    if built_for == b"new":
-        add(path)
-    Tree("/d", {"ref": b"old"}).get(cache)
-
-    assert path.exists() == (built_for == b"old")
-
-
-@pytest.mark.parametrize("index", ["older", "newer", "other inode", "copy", "edited copy"])
-def test_only_an_older_index_that_a_job_has_added_is_removed(open_cache, index):
-    cache = open_cache()
-    listed = {"ref.fai": b"index"} if index.endswith("copy") else {}
-    path = Tree("/d", {"ref": b"old", **listed}).get(cache) / "ref.fai"
-    if index != "copy":
-        add(path)
-    store(cache, b"/d/ref", b"new")
-    if index == "newer":
-        add(path)
-    inode = 1 if index == "other inode" else path.stat().st_ino
-
-    named = cache.trees.treat_outdated(
-        Outdated([bytes(path)], [inode], Treatment.REMOVE_INDEXES), ME
-    )
-
-    assert (named, path.exists()) == (([bytes(path)], False) if index == "older" else ([], True))

@@ -1,0 +1,210 @@
+"""A job's index goes when its file's path gets other bytes, and only then."""
+
+import time
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from swarmcache.engine.client.answers import NAMED_MAX, removed_indexes_note
+from swarmcache.engine.layout.user_tree import User, UserTree
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.errors import CacheDirUnusable
+from swarmcache.store.directories import job_indexes
+from swarmcache.store.directories.single_files import link_replica
+from swarmcache.store.files.user_files import UserFiles
+from swarmcache.store.logic.stale_indexes import UNKNOWN, Arrival, Content, is_stale
+from tests.support.directories.cached_trees import (
+    ME,
+    Link,
+    Tree,
+    open_cache,
+    remove_outdated,
+    store,
+    version_of,
+)
+from tests.support.directories.kept_files import touch
+
+__all__ = ["open_cache"]  # fixture
+SIZES_BYTES = [3, PACKED_FILE_MAX_BYTES + 1]
+OTHER_USER = User(ME.uid, "other")
+
+
+def add(path, data=b"by a job"):
+    """Write a job's file, in an earlier tick of the kernel's clock than what follows."""
+    path.unlink(missing_ok=True)
+    path.write_bytes(data)
+    touch(path)
+    touch(path.parent)
+    return path
+
+
+def changed_at(ctime_ns, data):
+    return replace(version_of(b"/d/ref", data), origin=f" 0 id {ctime_ns}")
+
+
+def get(cache, way, data, ctime_ns=None):
+    """Give the user a copy of ``/d/ref``; returns the path of its index."""
+    if way == "directory":
+        return Tree("/d", {"ref": data}).get(cache) / "ref.fai"
+    version = changed_at(ctime_ns or time.time_ns(), data)
+    return store(cache, b"/d/ref", data, version=version).with_suffix(".fai")
+
+
+@pytest.mark.parametrize(
+    ("former", "new", "expected"),
+    [
+        (Content(1), Content(2), True),
+        (Content(1, b"a"), Content(1, b"b"), True),
+        (Content(1, b"a"), Content(1, b"a"), False),
+        (Content(1), Content(1, b"a"), False),
+        (Content(1, b"a"), Content(1), False),
+        (Content(1, b"a", 4), Content(1, b"b", 8), False),
+        (UNKNOWN, Content(1), False),
+        (Content(1), UNKNOWN, False),
+    ],
+)
+def test_only_bytes_that_are_known_to_differ_make_an_index_stale(former, new, expected):
+    assert is_stale(1, former, Arrival(new, changed_ns=2)) == expected
+
+
+@pytest.mark.parametrize("size_bytes", SIZES_BYTES)
+@pytest.mark.parametrize("ways", [("file", "file"), ("file", "directory"), ("directory", "file")])
+@pytest.mark.parametrize("byte", [b"a", b"b"])
+def test_an_index_goes_only_with_other_bytes_also_after_a_restart(
+    open_cache, byte, ways, size_bytes
+):
+    cache = open_cache()
+    index = add(get(cache, ways[0], b"a" * size_bytes))
+
+    get(cache, ways[1], byte * size_bytes)
+    get(open_cache(), "directory", byte * size_bytes)
+
+    assert index.exists() == (byte == b"a")
+
+
+@pytest.mark.parametrize("size_bytes", SIZES_BYTES)
+@pytest.mark.parametrize("byte", [b"a", b"b"])
+def test_it_does_not_matter_that_another_user_fetched_the_version_first(
+    open_cache, byte, size_bytes
+):
+    cache, data = open_cache(), byte * size_bytes
+    index = get(cache, "file", b"a" * size_bytes)
+    if byte == b"a":
+        add(index)
+    new = changed_at(time.time_ns(), data)
+    store(cache, b"/d/ref", data, OTHER_USER, new)
+    if byte == b"b":
+        add(index)
+
+    assert cache.lookup(new, ME)
+
+    assert index.exists() == (byte == b"a")
+
+
+@pytest.mark.parametrize("sent_home", [b"result", b"a longer result"])
+def test_the_index_of_a_jobs_own_file_stays_unless_the_size_differs(open_cache, sent_home):
+    cache = open_cache()
+    copy = Tree("/d", {"in": b"in"}).get(cache)
+    add(copy / "out", b"result")
+    index = add(copy / "out.bai")
+
+    Tree("/d", {"in": b"in", "out": sent_home}).get(cache)
+
+    assert index.exists() == (sent_home == b"result")
+
+
+def test_an_index_stays_if_the_jobs_own_file_does(open_cache):
+    cache = open_cache()
+    own = add(store(cache, b"/d/in", b"in").with_name("ref"))
+    index = add(own.with_suffix(".fai"))
+    version = version_of(b"/d/ref", b"new")
+    store(cache, b"/d/ref", b"new", OTHER_USER)
+
+    with pytest.raises(CacheDirUnusable):
+        cache.lookup(version, ME)
+
+    assert index.exists()
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_after_a_removal_only_a_later_change_of_the_original_counts(open_cache, has_changed):
+    cache = open_cache()
+    index = add(get(cache, "file", b"old", ctime_ns=1))
+    remove_outdated(cache, index.with_suffix(""))
+    cache.drop(changed_at(1, b"old").version_id)
+
+    get(cache, "file", b"old", ctime_ns=time.time_ns() if has_changed else 1)
+
+    assert index.exists() != has_changed
+
+
+def test_a_result_of_cp_takes_the_old_index_before_it_is_linked(open_cache):
+    cache = open_cache()
+    (disk,) = cache.trees.disks()
+    index = add(get(cache, "file", b"old"))
+    store(cache, b"/d/ref", b"new", OTHER_USER)
+    replica = disk.replicas.index.find(version_of(b"/d/ref", b"new").version_id)
+
+    with mock.patch.object(UserTree, "link", side_effect=CacheDirUnusable("")), disk.replicas.lock:
+        link_replica(disk, replica, [ME], seen=None)
+
+    assert (index.with_suffix("").read_bytes(), index.exists()) == (b"old", False)
+
+
+@pytest.mark.parametrize("size_bytes", SIZES_BYTES)
+def test_an_update_removes_the_indexes_of_changed_files_and_of_links_to_them(
+    open_cache, size_bytes
+):
+    cache = open_cache()
+    same = {"same": b"same", "latest": Link(b"sub/ref"), "last": Link(b"latest"), "twin": b"same"}
+    same |= {"loop": Link(b"loop"), "sub/ref.idx": b"listed"}
+    moving = {"moved": Link(b"same"), "renamed": Link(b"same")}
+    copy = Tree("/d", {"sub/ref": b"a" * size_bytes, **same, **moving}).get(cache)
+    going = ["last.fai", "latest.fai", "moved.fai", "sub/ref.fai"]
+    staying = ["same.fai", "loop.fai", "renamed.fai", "sub.idx", "own.fai", "sub/ref.scores"]
+    for name in (*going, *staying, "own"):
+        add(copy / name)
+
+    moving = {"moved": Link(b"sub/ref"), "renamed": Link(b"twin")}
+    Tree("/d", {"sub/ref": b"b" * size_bytes, **same, **moving}).get(cache)
+
+    removed = sorted(each.path for each in cache.trees.job_indexes.removed_since(ME, 0))
+    assert removed == [b"/d/" + name.encode() for name in going]
+    assert [name for name in (*going, *staying) if (copy / name).exists()] == staying
+    assert cache.trees.job_indexes.removed_since(OTHER_USER, 0) == []
+    assert cache.trees.job_indexes.removed_since(ME, time.monotonic()) == []
+
+
+@pytest.mark.parametrize("bytes_per_trial", [0, 1 << 30], ids=["tried", "listed"])
+@pytest.mark.parametrize("index", ["added", "single copy", "copy", "edited copy"])
+def test_only_an_index_that_a_job_has_added_goes(open_cache, monkeypatch, index, bytes_per_trial):
+    monkeypatch.setattr(job_indexes, "BYTES_PER_TRIAL", bytes_per_trial)
+    cache = open_cache()
+    listed = {"ref.fai": b"index"} if index in ("copy", "edited copy") else {}
+    path = Tree("/d", {"ref": b"old", **listed}).get(cache) / "ref.fai"
+    if index == "single copy":
+        store(cache, b"/d/ref.fai", b"index")
+    elif index != "copy":
+        add(path)
+
+    store(cache, b"/d/ref", b"new")
+
+    assert path.exists() == (index != "added")
+
+
+def test_an_update_of_many_files_does_not_try_each_suffix_for_each(open_cache):
+    cache, names = open_cache(), list(map(str, range(300)))
+    Tree("/d", dict.fromkeys(names, b"old")).get(cache)
+
+    with mock.patch.object(UserFiles, "status", autospec=True, side_effect=UserFiles.status) as spy:
+        Tree("/d", dict.fromkeys(names, b"new")).get(cache)
+
+    assert sum(call.args[1].endswith(b".fai") for call in spy.call_args_list) < 10
+
+
+def test_the_note_shortens_a_long_list():
+    note = removed_indexes_note([b"%d.idx" % number for number in range(NAMED_MAX + 2000)])
+
+    assert note.count(".idx") == NAMED_MAX
+    assert " and 2,000 more, " in note
