@@ -45,7 +45,7 @@ from swarmcache.store.building.site_files import SiteFiles
 from swarmcache.store.building.writer import Writer
 from swarmcache.store.building.written_files import PackAt, WrittenFiles
 from swarmcache.store.directories.checks import CopyCheck, missing_large_files
-from swarmcache.store.directories.dependents import redirect_links
+from swarmcache.store.directories.dependents import note_links, redirect_links
 from swarmcache.store.directories.editor import rescued_path
 from swarmcache.store.directories.file_digests import digests_in
 from swarmcache.store.directories.job_indexes import IndexSearch, JobIndexes
@@ -195,6 +195,8 @@ class Build:
         record, old = self._record, self._old
         disk.records.save_snapshot(record, self._snapshot.data + self._unchanged_digests())
         self._sharer.listing = disk.records.listing(record)
+        if not plan.fresh:
+            note_links(record, self._sharer.listing, plan.possible_links)
         with disk.charges.joining(self._sharer, self._common) as join, disk.lock:
             join()
             record.stored_bytes -= plan.missing_bytes.total()

@@ -133,6 +133,7 @@ class Plan:
         self.unchanged: dict[int, int] = {}
         # The segments that have changed, but of which some files are on the disk already.
         self.unfinished: dict[int, Unfinished] = {}
+        self.possible_links: list[Entry] = []  # for ``note_links``; empty if it is ``fresh``
 
         self._disk, self._disks, self._cached = disk, disks, cached
         self._old, self._record, self._listing = cached.record, record, listing
@@ -223,6 +224,8 @@ class Plan:
         record, old = self._record, self._old
         checksum = None if former is None else old.checksums.get(former)
         examined = self._examine(index, former)
+        if not self.fresh:
+            self.possible_links += [it for it, _ in examined if it.target or it.source]
         unpacked: list[Examined] = []
         for entry, status in examined:
             plain = entry.packed and (status is None or _is_plain(status))  # a shortcut

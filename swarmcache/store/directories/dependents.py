@@ -8,14 +8,14 @@ copy of ``/data`` learns that only at its next ``get``. Until then the link lead
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from weakref import WeakKeyDictionary
 
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.wire.snapshot import Kind
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.store.directories.registry import Registry
 from swarmcache.store.files.user_files import UserFiles
-from swarmcache.store.records.record import CachedDirectory, Listing
+from swarmcache.store.records.record import CachedDirectory, Listing, Record
 from swarmcache.values.locations import LINK_MTIME_NS
 from swarmcache.values.paths import is_within
 
@@ -92,16 +92,25 @@ def _links_of(cached: CachedDirectory) -> dict[tuple[Kind, bytes], list[bytes]]:
     """The paths of a copy's links, by their kind and the path that each leads to."""
     record, listing = cached.record, cached.listing
     if (links := _links.get(listing)) is None:
-        links = {}
-        for entry in listing:
-            if entry.kind is Kind.SYMLINK:
-                path = record.path_of(entry.name)
-                target = os.path.normpath(os.path.join(os.path.dirname(path), entry.target))
-                links.setdefault((entry.kind, target), []).append(path)
-            elif entry.kind is Kind.HARD_LINK:
-                target = record.path_of(entry.target)
-                links.setdefault((entry.kind, target), []).append(record.path_of(entry.name))
-            elif entry.source and entry.large:
-                links.setdefault((entry.kind, entry.source), []).append(record.path_of(entry.name))
-        _links[listing] = links
+        links = note_links(record, listing, listing)
+    return links
+
+
+def note_links(
+    record: Record, listing: Listing, entries: Iterable[Entry]
+) -> dict[tuple[Kind, bytes], list[bytes]]:
+    """Compute ``_links_of`` from entries that include all links, which saves decoding a listing."""
+    links: dict[tuple[Kind, bytes], list[bytes]] = {}
+    for entry in entries:
+        if entry.kind is Kind.SYMLINK:
+            directory = os.path.dirname(record.path_of(entry.name))
+            target = os.path.normpath(os.path.join(directory, entry.target))
+        elif entry.kind is Kind.HARD_LINK:
+            target = record.path_of(entry.target)
+        elif entry.source and entry.large:
+            target = entry.source
+        else:
+            continue
+        links.setdefault((entry.kind, target), []).append(record.path_of(entry.name))
+    _links[listing] = links
     return links

@@ -72,7 +72,9 @@ class IndexSearch:
     that once. So neither one file of a large directory nor all of them are slow.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, expected_files: int = 1) -> None:
+        """``expected_files``: how many files of a directory it will probably be asked about."""
+        self._expected_files = expected_files
         self._listed: dict[Place, set[bytes]] = {}  # by directory, the paths with such a suffix
         self._trials: Counter[Place] = Counter()
 
@@ -82,9 +84,10 @@ class IndexSearch:
         paths = (file.path + suffix for suffix in INDEX_SUFFIXES)
         if directory not in self._listed:
             self._trials[directory] += 1
+            trials = max(self._trials[directory], self._expected_files)
             with directory.visiting() as files:
                 status = files.status(directory.path + b"/.")
-                if status and status.st_size > BYTES_PER_TRIAL * self._trials[directory]:
+                if status and status.st_size > BYTES_PER_TRIAL * trials:
                     return list(filter(files.status, paths))
 
                 names = files.names(directory.path) if status else ()
@@ -141,7 +144,8 @@ class JobIndexes:
         self, disk: Registry, user: User, versions: Sequence[FileVersion]
     ) -> None:
         """The paths of these versions show nothing yet."""
-        search = IndexSearch()
+        directories = {parent_of(version.path) for version in versions}
+        search = IndexSearch(len(versions) // max(len(directories), 1))
         for version in versions:
             place = Place(disk, user, version.path)
             arrival = partial(Arrival, Content(version.size_bytes), version.changed_ns)
