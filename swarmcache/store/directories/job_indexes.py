@@ -56,7 +56,7 @@ class Place(NamedTuple):
         return self.disk.visiting(self.user, f"look at {os.fsdecode(self.path)!r}")
 
 
-class Removal(NamedTuple):
+class RemovedIndex(NamedTuple):
     """The index at ``path`` has gone because ``file`` got a copy. ``at_s`` is monotonic."""
 
     at_s: float
@@ -108,7 +108,7 @@ class JobIndexes:
     def __init__(self) -> None:
         # Clients make the aliases, and no record lists them. So these are from the requests.
         self._aliases: dict[tuple[User, bytes], set[bytes]] = {}
-        self._removals: deque[Removal] = deque(maxlen=REMOVALS_MAX)
+        self._removals: deque[RemovedIndex] = deque(maxlen=REMOVALS_MAX)
         self._lock = threading.Lock()
 
     def watch(self, disk: Registry) -> None:
@@ -123,7 +123,7 @@ class JobIndexes:
             if len(self._aliases) > ALIASES_MAX:
                 del self._aliases[next(iter(self._aliases))]
 
-    def removed_since(self, user: User, since_s: float) -> list[Removal]:
+    def removed_since(self, user: User, since_s: float) -> list[RemovedIndex]:
         """The removals of a user's indexes since a time by ``time.monotonic``."""
         with self._lock:
             recent = takewhile(lambda removal: removal.at_s >= since_s, reversed(self._removals))
@@ -199,7 +199,7 @@ class JobIndexes:
             if not index.disk.editor.remove_added(files, index.path):
                 return
         with self._lock:
-            self._removals.append(Removal(time.monotonic(), index.user, file, index.path))
+            self._removals.append(RemovedIndex(time.monotonic(), index.user, file, index.path))
 
 
 def _added_by_jobs(beside: Place, paths: list[bytes]) -> dict[bytes, int]:
