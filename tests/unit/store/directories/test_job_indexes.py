@@ -1,15 +1,20 @@
 """A job's index goes when its file's path gets other bytes, and only then."""
 
+import os
 import time
+from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 from unittest import mock
 
 import pytest
 
+from swarmcache.disk import Cache
 from swarmcache.engine.client.answers import NAMED_MAX, removed_indexes_note
 from swarmcache.engine.layout.user_tree import User, UserTree
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.errors import CacheDirUnusable
+from swarmcache.store.cache_directory.cache_dir import CacheDir
 from swarmcache.store.directories import job_indexes
 from swarmcache.store.directories.single_files import link_replica
 from swarmcache.store.files.user_files import UserFiles
@@ -208,3 +213,20 @@ def test_the_note_shortens_a_long_list():
 
     assert note.count(".idx") == NAMED_MAX
     assert " and 2,000 more, " in note
+
+
+@pytest.mark.parametrize("byte", [b"a", b"b"])
+def test_the_index_of_a_link_to_another_disk_goes_with_other_bytes_there(tmp_path, byte):
+    limits = {"min_free": lambda _: 0, "max_usage": lambda _: 1 << 30}
+    with closing(Cache([CacheDir(tmp_path / name, **limits) for name in "12"])) as cache:
+        old, new = b"a" * SIZES_BYTES[1], byte * SIZES_BYTES[1]
+        tree = Tree("/d", {"ref": old})
+        build = tree.begin(cache)
+        (other,) = (disk for disk in cache.disks.all if disk is not build.directory)
+        store(other, b"/d/ref", old)
+        index = add(Path(os.fsdecode(build.commit().path), "ref.fai"))
+        assert index.with_suffix("").is_symlink()
+
+        store(other, b"/d/ref", new, version=changed_at(time.time_ns(), new))
+
+        assert index.exists() == (byte == b"a")
