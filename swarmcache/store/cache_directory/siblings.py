@@ -137,6 +137,15 @@ def defer_if_wanted(disk: Registry, user: User, version: FileVersion) -> None:
             disk.unrenewed.defer(files, path)
 
 
+def note_deferred(disk: Registry, user: User, path: bytes) -> None:
+    """Let the note of a deferred copy concern the files beside it, like that of any other."""
+    if not disk.unrenewed.has_notes_in(user, parent_of(path)):
+        return
+    with disk.visiting(user, f"look at {os.fsdecode(path)!r}") as files, disk.replicas.lock:
+        if disk.unrenewed.is_noted(files, path):
+            disk.unrenewed.note(files, path)
+
+
 def has_noted_other_version(disk: Registry, user: User, version: FileVersion) -> bool:
     """Whether the user has a noted copy at the path of a version, and it is not that version."""
     path = version.path

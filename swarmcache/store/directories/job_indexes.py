@@ -41,7 +41,9 @@ from swarmcache.values.paths import is_below, parent_of
 _LINKS_MAX = 8  # between a name and its copy; it ends a loop
 # A directory of this size takes about as long to list as it takes to try each suffix for one file.
 BYTES_PER_TRIAL = 4096
-ALIASES_MAX = 16_384  # the oldest is forgotten first, and its index then stays
+# The oldest alias is forgotten first, and its index then stays.
+ALIASES_MAX = 16_384
+ALIASES_PER_FILE_MAX = 64  # each is examined under the disk's lock when the file gets a copy
 REMOVALS_MAX = 16_384  # a request names at most so many
 
 
@@ -107,7 +109,8 @@ class JobIndexes:
 
     def __init__(self) -> None:
         # Clients make the aliases, and no record lists them. So these are from the requests.
-        self._aliases: dict[tuple[User, bytes], set[bytes]] = {}
+        self._aliases: dict[tuple[User, bytes], list[bytes]] = {}
+        self._alias_count = 0
         self._removals: deque[RemovedIndex] = deque(maxlen=REMOVALS_MAX)
         self._lock = threading.Lock()
 
@@ -119,9 +122,12 @@ class JobIndexes:
     def note_alias(self, user: User, path: bytes, alias: bytes) -> None:
         """Remember that an alias may lead to the copy of a path."""
         with self._lock:
-            self._aliases[user, path] = self._aliases.pop((user, path), set()) | {alias}
-            if len(self._aliases) > ALIASES_MAX:
-                del self._aliases[next(iter(self._aliases))]
+            earlier = self._aliases.pop((user, path), [])
+            others = [each for each in earlier if each != alias]
+            latest = self._aliases[user, path] = [*others, alias][-ALIASES_PER_FILE_MAX:]
+            self._alias_count += len(latest) - len(earlier)
+            while self._alias_count > ALIASES_MAX:
+                self._alias_count -= len(self._aliases.pop(next(iter(self._aliases))))
 
     def removed_since(self, user: User, since_s: float) -> list[RemovedIndex]:
         """The removals of a user's indexes since a time by ``time.monotonic``."""

@@ -288,6 +288,13 @@ class DirectoryStore:
                             staying += [top + each for each in given_up]
         return staying
 
+    def note_alias(self, user: User, path: bytes, alias: bytes) -> None:
+        """``JobIndexes.note_alias``, unless the alias would lie outside the user's directory."""
+        for disk in self.disks():
+            with suppress(CacheDirUnusable):
+                disk.replicas.tree.path(user, alias)
+                self.job_indexes.note_alias(user, path, alias)
+
     def before_alias(self, user: User, version: FileVersion, copy: bytes, alias: bytes) -> None:
         """``JobIndexes.before_alias`` for a version. ``copy``: its path in the cache."""
         for disk in self.disks():
@@ -313,6 +320,12 @@ class DirectoryStore:
         for disk in self.disks():
             with suppress(DiskFailed), disk.gate.visit():
                 siblings.defer_if_wanted(disk, user, version)
+
+    def begin_renewal(self, user: User, version: FileVersion) -> None:
+        """Note the ``deferred_copy`` of a version that has arrived: its siblings may be next."""
+        for disk in self.disks():
+            with suppress(DiskFailed):
+                siblings.note_deferred(disk, user, version.path)
 
     def deferred_copy(self, user: User, version: FileVersion) -> bytes | None:
         """The user's copy of another version, if that is to stay until its siblings are renewed."""

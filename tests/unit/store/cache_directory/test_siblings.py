@@ -158,3 +158,7 @@ def test_a_replacement_is_deferred_only_for_a_running_job(open_cache, runs):
     assert cache.trees.deferred_copy(ME, version_of(b"/d/file", b"old")) is None
     # The download may fail, and nothing new is beside the old copy yet.
     assert not cache.trees.has_unrenewed_beside(ME, NEWER)
+
+    # The client may now die after it has replaced a sibling, and before it replaces this file.
+    cache.trees.begin_renewal(ME, new)
+    assert cache.trees.has_unrenewed_beside(ME, NEWER) == runs

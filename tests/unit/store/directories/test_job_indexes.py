@@ -230,3 +230,40 @@ def test_the_index_of_a_link_to_another_disk_goes_with_other_bytes_there(tmp_pat
         store(other, b"/d/ref", new, version=changed_at(time.time_ns(), new))
 
         assert index.exists() == (byte == b"a")
+
+
+def examined_for_new_version(cache):
+    """The names beside which the daemon looks for indexes when ``/d/ref`` gets a copy."""
+    search = job_indexes.IndexSearch
+    with mock.patch.object(search, "beside", autospec=True, return_value=[]) as beside:
+        get(cache, "file", b"new")
+    return {call.args[1].path for call in beside.call_args_list}
+
+
+@pytest.mark.parametrize("alias", [b"/../other/ref", b"/d/link\0", b"link"])
+def test_an_alias_outside_the_users_directory_is_never_examined(open_cache, alias):
+    cache = open_cache()
+    cache.trees.note_alias(ME, b"/d/ref", b"/d/link")
+    cache.trees.note_alias(ME, b"/d/ref", alias)
+
+    assert examined_for_new_version(cache) == {b"/d/ref", b"/d/link"}
+
+
+def test_only_the_latest_aliases_of_a_file_are_examined(open_cache, monkeypatch):
+    monkeypatch.setattr(job_indexes, "ALIASES_PER_FILE_MAX", 2)
+    cache = open_cache()
+    for alias in (b"/a", b"/b", b"/a", b"/c"):
+        cache.trees.note_alias(ME, b"/d/ref", alias)
+
+    assert examined_for_new_version(cache) == {b"/d/ref", b"/a", b"/c"}
+
+
+@pytest.mark.parametrize(("later_count", "known"), [(2, {b"/link"}), (3, set())])
+def test_each_alias_counts_against_the_nodes_limit(open_cache, monkeypatch, later_count, known):
+    monkeypatch.setattr(job_indexes, "ALIASES_MAX", 3)
+    cache = open_cache()
+    cache.trees.note_alias(ME, b"/d/ref", b"/link")
+    for number in range(later_count):
+        cache.trees.note_alias(ME, b"/d/other", b"/%d" % number)
+
+    assert examined_for_new_version(cache) == {b"/d/ref", *known}
