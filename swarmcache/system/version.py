@@ -3,7 +3,7 @@
 It is a constant, because ``importlib.metadata`` is slow to import and searches all of ``sys.path``.
 """
 
-VERSION = "0.16.0"
+VERSION = "0.17.0"
 
 
 def software_version() -> str:
