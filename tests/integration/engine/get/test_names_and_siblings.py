@@ -96,6 +96,16 @@ async def test_every_api_returns_the_name_of_the_link(node, client, link):
     assert client.get(link).copy_path == bytes(get(client, link.resolve()))
 
 
+def test_a_cached_link_in_a_list_needs_no_request_of_its_own(client, link):
+    files = [link, write(link.with_name("config.json"), "{}")]
+    alias = get_list(client, files)
+
+    with mock.patch.object(InFlight, "ask", autospec=True, side_effect=InFlight.ask) as singly:
+        assert get_list(client, files) == alias
+
+    singly.assert_not_called()
+
+
 def test_bundles_list_the_name_of_the_link_except_with_cf(node, link, tmp_path):
     bundle = write(tmp_path / "all.bundle", "r1/model.bin\n")
     env = {**os.environ, "SWARMCACHE_SOCKET": str(node.socket)}
