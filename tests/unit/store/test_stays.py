@@ -46,6 +46,20 @@ def test_the_reasons_name_those_who_keep_a_copy(open_cache):
     assert (stays[key].reason, stays[large].reason) == (Use.CLAIMED, Use.PINNED)
 
 
+def test_each_directory_of_a_large_file_adds_its_claims(open_cache):
+    cache = open_cache()
+    for job, root, name in [(JOB, "/nfs/set", "large"), (OTHER_JOB, "/nfs", "set/large")]:
+        copy = Tree(root, {name: LARGE}).get(cache)
+        cache.claim_directory(job, set(), ME, bytes(copy))
+    keys = [cached.directory_id for cached in cache.trees.disks()[0].all()]
+    large = version_of(b"/nfs/set/large", LARGE).version_id
+
+    stays = cache.why([large, *keys])
+
+    assert stays[large].claimed_by == {JOB, OTHER_JOB}
+    assert [stays[key].reason for key in keys] == [Use.CLAIMED, Use.CLAIMED]
+
+
 def test_a_claim_rests_without_a_process_and_counts_again_with_one(open_cache):
     cache, running = open_cache(), set()
     cache.hooks.running_among = running.intersection

@@ -73,6 +73,11 @@ def test_only_bytes_that_are_known_to_differ_make_an_index_stale(former, new, ex
     assert is_stale(1, former, Arrival(new, changed_ns=2)) == expected
 
 
+@pytest.mark.parametrize(("changed_ns", "expected"), [(4, False), (5, False), (6, True)])
+def test_without_a_former_copy_only_a_later_change_makes_an_index_stale(changed_ns, expected):
+    assert is_stale(5, None, Arrival(Content(1), changed_ns)) == expected
+
+
 @pytest.mark.parametrize("size_bytes", SIZES_BYTES)
 @pytest.mark.parametrize("ways", [("file", "file"), ("file", "directory"), ("directory", "file")])
 @pytest.mark.parametrize("byte", [b"a", b"b"])

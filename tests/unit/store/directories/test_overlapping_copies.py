@@ -239,6 +239,16 @@ def test_the_eviction_of_a_removed_directory_leaves_a_later_result(open_cache, f
     assert result.read_bytes() == b"result"
 
 
+def test_only_what_another_request_has_removed_has_a_time_of_replacement(open_cache):
+    cache = open_cache()
+    Tree("/data/in", {"kept": b"kept", "gone/a": b"a"}).get(cache)
+    (cached,) = only_disk(cache).all()
+
+    Tree("/data", {"in/kept": b"kept"}).get(cache)
+
+    assert cached.record.replaced_ns(b"gone/a") > cached.record.replaced_ns(b"kept") == 0
+
+
 def test_a_removed_directory_spares_a_result_that_appears_while_it_goes(open_cache, monkeypatch):
     cache = open_cache()
     disk = only_disk(cache)
@@ -266,6 +276,17 @@ def test_a_removed_directory_leaves_no_file_that_took_its_place(open_cache, tmp_
     assert cached.record.root == (b"/data" if stays else b"/data/old")
     remove(disk, cached.record.root)
     assert left_behind(tmp_path) == []
+
+
+def test_a_removed_directory_goes_whichever_copy_has_the_file_in_its_place(open_cache):
+    cache = open_cache()
+    Tree("/data/in/old", {"a": b"old"}).get(cache)
+    Tree("/data/in", {"old": b"new"}).get(cache)
+    listed("/data", {"other": b"other"}).get(cache)
+
+    cache.disks.all[0].flush()
+
+    assert {cached.record.root for cached in only_disk(cache).all()} == {b"/data", b"/data/in"}
 
 
 def change(files, rng):

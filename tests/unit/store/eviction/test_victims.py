@@ -13,6 +13,7 @@ from swarmcache.system.clock import now_s
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
+    fill,
     left_in_partial,
     make_old,
     object_of,
@@ -149,3 +150,12 @@ def test_a_victim_stays_if_it_is_held_or_busy_by_the_time_of_its_eviction(root, 
         for partial in (held, busy):
             assert idle.evict(partial.version.version_id) is None
             assert cache.partials.knows(partial.version.version_id)
+
+
+def test_a_download_that_has_all_its_chunks_stays_for_its_publication(root):
+    with closing(open_cache(root)) as cache:
+        version, data = numbered(0)
+        partial = fill(cache.downloads.begin(version, CHUNK_BYTES), data)
+
+        assert IdlePartials(cache.store).evict(version.version_id) is None
+        assert partial.publish([ME])

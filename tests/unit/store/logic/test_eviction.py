@@ -18,6 +18,7 @@ from swarmcache.store.logic.eviction import (
     Shares,
     Worth,
     choose_victims,
+    eviction_order,
     replicas_elsewhere_first,
 )
 
@@ -233,6 +234,19 @@ def test_the_user_with_most_loses_first_and_old_copies_before_young_ones() -> No
     assert victims == [old_of_ben, anns[0], anns[1], bens[0], anns[2]]
 
 
+def test_a_shared_copy_brings_each_of_its_users_down_to_the_share() -> None:
+    shared, of_ben = copy(0, 1, 3000.0, "ann", "ben"), copy(1, 1, 1000.0, "ben")
+    shares = Shares(10, {"ann": 11, "ben": 11})
+
+    assert eviction_order([of_ben, shared], NOW_S, shares) == [shared]
+
+
+def test_a_copy_without_a_user_goes_first_while_someone_is_above_the_share() -> None:
+    uncharged, older = copy(0, 1, 5000.0), copy(1, 1, 90_000.0, "cy")
+
+    assert eviction_order([older, uncharged], NOW_S, Shares(10, {"ann": 20})) == [uncharged, older]
+
+
 def test_without_a_user_above_the_share_the_oldest_goes_whoever_is_charged():
     charged = Candidate(b"charged", 1, last_used_s=0.0, users=("ann",))
     uncharged = Candidate(b"uncharged", 1, last_used_s=90_000.0)
@@ -260,11 +274,11 @@ def test_a_partial_file_goes_before_the_copies_that_its_user_got_later(age_s, go
     assert victims == [partial if goes else young[0]]
 
 
-def test_a_partial_file_goes_first_if_any_copy_of_its_user_is_later() -> None:
-    partial = replace(copy(0, 30, 2000.0, "ann"), young=False, unfinished=True)
+def test_each_partial_file_goes_first_if_any_copy_of_its_user_is_later() -> None:
+    partials = [replace(copy(n, 15, 2000.0, "ann"), young=False, unfinished=True) for n in (8, 9)]
     earlier = copy(1, 10, 3000.0, "ann")
     later = [copy(number, 10, 1000.0, "ann") for number in range(2, 8)]
 
-    victims, _ = request([partial, *later, earlier], "ben", 10)
+    victims, _ = request([*partials, *later, earlier], "ben", 30)
 
-    assert victims == [partial]
+    assert victims == partials

@@ -35,6 +35,21 @@ def test_the_anchors_of_a_job_outlast_a_restart_until_they_end(cache, journal):
     assert Claims(cache.store).jobs() == {JOB: {4712, "/slurm/job_17"}}
 
 
+def test_a_restart_finds_all_that_has_ended_at_once(cache, journal):
+    table, others = cache.registry.claims, [Job(1002, "1"), Job(1002, "2")]
+    kept = {b"/a", *(b"/%d" % number for number in range(20))}  # so the journal is not rewritten
+    table.claim(JOB, [*kept, b"/x", b"/y"])
+    for job in others:
+        table.claim(job, [b"/a"])
+
+    table.release_of(JOB, [b"/x", b"/y"])
+    table.end(others)
+    table.flush()
+
+    restarted = Claims(cache.store)
+    assert (list(restarted.jobs()), restarted.keys_of(JOB)) == ([JOB], kept)
+
+
 def test_a_reboot_ends_the_jobs(cache, journal, monkeypatch):
     monkeypatch.setattr(claims, "boot_uuid", lambda: "another")
 

@@ -166,6 +166,12 @@ def test_a_full_or_empty_inode_table_keeps_its_limit(free):
     assert min(limits().inode_room(a_disk(f_favail=free), copies=0, reserved=free + 1)) < 0
 
 
+def test_only_whole_inodes_are_kept_free():
+    _, room = limits(min_free_percent=10).inode_room(a_disk(f_files=1005), copies=0, reserved=0)
+
+    assert room == 800 - 100 - UNCOUNTED_INODES
+
+
 def test_without_an_eviction_the_limits_hold_and_an_excess_shows(account):
     account.evicting_for = None
     account.limits = limits(max_usage_percent=1, user_max_bytes=MIB)

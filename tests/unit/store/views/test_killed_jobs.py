@@ -6,14 +6,17 @@ import math
 import os
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.refusals import Kept, Limit, Reader, Refusal, RefusedRequest
 from swarmcache.errors import LocalError
+from swarmcache.store.records.killed import set_aside
 from swarmcache.store.records.written import Role, roles_in
 from swarmcache.store.views.merging import Merge
+from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.values.usage import Use
 from swarmcache.values.views import TOLD_MARK, killed_name
 from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache
@@ -131,6 +134,15 @@ def test_a_job_takes_a_view_whose_lock_file_has_outlasted_it(open_cache):
     job.reset()
 
     assert os.listdir(job.top) == []
+
+
+def test_a_lock_file_without_its_view_has_nothing_to_set_aside(open_cache):
+    job = killed_job(open_cache())
+    job.top.rename(job.shared / "moved")
+    view, unused = os.fsencode(job.top.name), Mock()
+
+    with closing_fd(os.open(job.shared, os.O_RDONLY)) as user_fd:
+        assert set_aside(view, user_fd, ME.uid, unused, unused) == b""
 
 
 def test_results_that_cannot_be_moved_stay_in_their_view(open_cache, monkeypatch):

@@ -333,6 +333,20 @@ def test_the_proc_scan_is_cached(directory: Path, monkeypatch: pytest.MonkeyPatc
         assert open_files.among({(status.st_dev, status.st_ino): 0.0}) == set()
 
 
+@pytest.mark.parametrize(("scans_once", "scans"), [(True, 1), (False, 2)])
+def test_an_old_scan_is_repeated_unless_one_is_enough(
+    monkeypatch: pytest.MonkeyPatch, scans_once: bool, scans: int
+) -> None:
+    monkeypatch.setattr(in_use, "SEEN_MAX_S", -1.0)
+    open_files = OpenFiles([], scans_once=scans_once)
+
+    with patch.object(in_use, "scan_processes", return_value=in_use.Scan()) as scan:
+        open_files.among({})
+        open_files.among({})
+
+    assert scan.call_count == scans
+
+
 @pytest.mark.parametrize("has_leases", [True, False])
 def test_each_file_of_a_batch_is_judged_by_itself(directory: Path, has_leases: bool) -> None:
     for name in ("first", "last"):
