@@ -1,6 +1,6 @@
 """The table of the copies that jobs have got."""
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from swarmcache.engine.logic import claims
@@ -16,11 +16,13 @@ steps = st.tuples(
 
 
 @given(st.lists(steps))
+@example([("add", JOBS[0], KEYS[0]), ("rest", JOBS[0], KEYS[0])])
 def test_the_table_agrees_with_a_set_of_claims_and_reports_each_change(history):
     table, model, resting = ClaimTable(), set(), set()
     for verb, job, key in history:
         counted = {claim for claim in model if claim[0] not in resting}
         table.changed.clear()
+        revision = table.revision
         if verb == "add":
             assert table.add(job, [key, key], ()) == ([] if (job, key) in model else [key])
             model.add((job, key))
@@ -40,6 +42,7 @@ def test_the_table_agrees_with_a_set_of_claims_and_reports_each_change(history):
         now_counted = {claim for claim in model if claim[0] in table.running}
         assert now_counted == {claim for claim in model if claim[0] not in resting}
         assert {key for _, key in counted ^ now_counted} <= table.changed
+        assert table.revision > revision or counted == now_counted
 
 
 def test_beyond_the_limit_only_the_users_oldest_resting_jobs_lose_their_claims(monkeypatch):
@@ -64,9 +67,11 @@ def test_a_release_ends_the_claims_of_all_chosen_jobs_on_one_key():
     for job in JOBS:
         table.add(job, KEYS, ())
     table.changed.clear()
+    revision = table.revision
 
     assert table.release(b"/a", lambda job: job.uid == 1)
 
     table.check()
     assert (table.jobs_on(b"/a"), table.jobs_on(b"/c")) == (JOBS[2:], JOBS)
     assert table.changed == {b"/a"}
+    assert table.revision > revision

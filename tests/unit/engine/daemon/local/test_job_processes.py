@@ -119,6 +119,24 @@ def test_an_interactive_shell_counts_only_in_its_jobs_cgroup(processes, monkeypa
     assert job_processes.is_witness(11, job, anchors) == runs
 
 
+def test_a_shells_cgroup_counts_wherever_it_comes_among_its_ties(processes, monkeypatch):
+    """They are a set, whose order depends on the names."""
+    monkeypatch.setattr(procfs, "cgroups_of", lambda _: [f"{cgroup}/step_0"])
+    for number in map(str, range(30)):
+        processes[11].environ["SLURM_JOB_ID"] = number
+        cgroup = f"/job_{number}"
+
+        assert job_processes.is_witness(11, Job(1, number), {11, cgroup})
+
+
+def test_a_search_for_a_session_reads_only_its_processes(processes, monkeypatch):
+    job, read = Job(1, session=12), []
+    monkeypatch.setattr(procfs, "read_process", lambda pid: read.append(pid) or processes[pid])
+
+    assert job_processes.find({job: set()}).running == {job: 12}
+    assert read == [12]
+
+
 def test_a_process_that_gets_stuck_still_shows_that_its_job_runs(processes):
     processes[12] = procfs.Process(12, 12, 0, {}, is_stuck=True)
 
