@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 from blake3 import blake3
@@ -262,3 +263,10 @@ def test_a_node_serves_a_caller_only_if_name_and_uid_agree(open_cache, uid, name
     store(cache, b"/nfs/file", b"1", ANN)
 
     assert is_same_user(cache, uid, name) == is_same
+
+
+def test_a_caller_is_not_served_if_its_uid_is_the_name_of_another_user():
+    uid = ANN.uid + 1
+    cache = SimpleNamespace(user_named=lambda name: ANN if name == str(uid) else User(-1, name))
+
+    assert not is_same_user(cache, uid, "unknown-on-this-node")

@@ -133,6 +133,23 @@ def test_an_error_in_a_pass_reaches_its_caller(node):
         procfs.examine_each(lambda pid: 1 / pid, [1, 0, 2])
 
 
+def test_the_results_before_the_end_of_a_pass_stay_when_the_next_begins():
+    caller = threading.current_thread()
+
+    def examine(pid):
+        if pid == 1 and threading.current_thread() is not caller:
+            raise OSError("ends the first pass")
+        return pid
+
+    with closing(ProcessReader()) as reader:
+        assert reader.examine_each(examine, [1, 2]) == [1, 2]
+
+
+def test_a_process_that_has_ended_is_not_read():
+    with closing(ProcessReader()) as reader, pytest.raises(ProcessLookupError):
+        reader.read(1 << 30, "cmdline")
+
+
 def test_other_programs_than_the_daemon_read_processes_without_a_thread(monkeypatch):
     with closing(ProcessReader()) as reader, procfs.reading_memory_with(reader):
         pass

@@ -46,3 +46,4 @@ def test_a_claim_is_named_with_a_process_of_its_job_but_not_to_other_users():
     keepers = keepers_of(Stay(claimed_by={anns, bens}), None, READER, {anns: 70, bens: 80})
 
     assert keepers == [Keeper("job", "7", str(ANN), 70), ANOTHER]
+    assert keepers_of(Stay(held_by={anns}), None, READER, {anns: 70})[0].pid == 0

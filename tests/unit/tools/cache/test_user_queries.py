@@ -113,6 +113,14 @@ def test_an_allowance_is_per_user_and_refills_only_to_its_size():
     allowances.check(1, later_s + 2 / rules.REFILL_RATE)
 
 
+def test_an_allowance_is_used_up_with_its_last_second():
+    allowances = Allowances()
+    allowances.charge(1, rules.ALLOWANCE_S, 0.0)
+
+    with pytest.raises(QueryRefused, match="try again in 1 s"):
+        allowances.check(1, 0.0)
+
+
 def test_running_queries_are_limited_for_each_user_and_for_all():
     allowances = Allowances()
     for _ in range(rules.OF_USER_MAX):
