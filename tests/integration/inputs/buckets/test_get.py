@@ -352,15 +352,18 @@ def test_a_jobs_file_beside_a_replaced_object_stays(bucket, client):
 
 
 def test_a_jobs_index_beside_a_replaced_object_goes(bucket, client):
-    store(bucket, "i/", {"ref": b"v1"})
+    store(bucket, "i/", {"ref": b"v1", "other": b"v1"})
     directory = Path(client.get(bucket.url("i/ref"))).parent
-    (directory / "ref.fai").write_bytes(b"the job's")
-    store(bucket, "i/", {"ref": b"v2"})
+    client.get(bucket.url("i/other"))
+    for name in ("ref.fai", "other.fai"):
+        (directory / name).write_bytes(b"the job's")
+    store(bucket, "i/", {"ref": b"v2", "other": b"v2"})
 
     copy = client.get(bucket.url("i/ref"))
 
-    assert content(directory) == {"ref": b"v2"}
-    assert "removed 'ref.fai'" in copy.reason
+    assert content(directory) == {"ref": b"v2", "other": b"v2"}
+    assert set(copy.removed_indexes) == {b"ref.fai", b"other.fai"}
+    assert "'ref.fai'" in copy.reason and "'other.fai'" in copy.reason
 
 
 def test_many_files_of_a_job_hide_no_outdated_copy_beside_them(bucket, client):

@@ -6,17 +6,26 @@ import shutil
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from swarmcache.errors import DaemonRefused
-from swarmcache.run.workspace import killed_directories, killed_files, leftovers, owners
-from swarmcache.run.workspace.get_writes import UnsavedMark, note_saved
+from swarmcache.run.workspace import (
+    get_writes,
+    killed_directories,
+    killed_files,
+    leftovers,
+    node_cache,
+    owners,
+)
+from swarmcache.run.workspace.added_files import AddedFile, Zone
+from swarmcache.run.workspace.get_writes import SAVED_STATES_NAME, UnsavedMark, note_saved
 from swarmcache.run.workspace.node_cache import NodeCache
 from swarmcache.run.workspace.places import Place
 from swarmcache.run.workspace.view_locks import reset_if_killed, take_view
 from swarmcache.store.records.given import GIVEN_PREFIX, encode_given
-from swarmcache.values.locations import EXTRACTIONS_ROOT
+from swarmcache.values.locations import EXTRACTIONS_ROOT, OWN_DIRECTORY
 from swarmcache.values.views import TOLD_MARK
 from tests.support.run.workspaces import PREFIX, left_in
 from tests.support.trees import write
@@ -240,6 +249,136 @@ def test_on_a_full_disk_a_write_into_a_copy_from_get_stays(view, tmp_path, monke
 
     assert "result" in names and "other" not in names
     assert sweep(tmp_path) == [f"{KILLED}/nfs/result"]
+
+
+def test_making_room_removes_all_copies_and_no_write_of_any_user_directory(view):
+    cache = view.parents[2]
+    results = ["me/a/deep/result", "me/b/deep/result", "you/c/result"]
+    copies = ["me/copy", "me/a/copy", "me/a/deep/copy", "me/b/copy", "me/e/copy", "you/c/copy"]
+    write(cache / "files", dict.fromkeys([*results, *copies, f"{OWN_DIRECTORY}/replica"], "1"))
+    note_saved(cache, (bytes(cache / "files" / name) for name in copies))
+    mark_of(view).set()
+
+    killed_files._remove_copies(cache, lambda: None)
+
+    assert [name for name in (*results, *copies) if (cache / "files" / name).exists()] == results
+    assert not (cache / "files" / OWN_DIRECTORY).exists()
+
+
+def names_found(view, running=()):
+    files = get_writes.find(view.parents[2], lambda: None, running).files
+    return sorted(os.fsdecode(file.original) for file in files)
+
+
+def test_only_writes_before_the_start_of_every_running_job_are_a_killed_jobs(view):
+    write(view.parent, {"e/a": "1", "e/b": "1"})
+    began_ns = max(path.stat().st_ctime_ns for path in view.parent.glob("e/*"))
+    write(view.parent, {"e/later": "2"})
+    while (later := view.parent / "e/later").stat().st_ctime_ns <= began_ns:
+        later.touch()
+    mark_of(view).set()
+    running = [f"{PREFIX}8-cd", f"{PREFIX}9-ef"]
+
+    for first, second in (running, running[::-1]):
+        UnsavedMark(view.parents[2], first, began_ns).set()
+        UnsavedMark(view.parents[2], second, later.stat().st_ctime_ns).set()
+
+        assert names_found(view, running) == ["/e/a", "/e/b"]
+
+
+def test_a_job_that_began_no_later_than_the_killed_one_spares_the_search(view):
+    write(view.parent, {"e/result": "1"})
+    mark_of(view).set()
+    UnsavedMark(view.parents[2], running := f"{PREFIX}8-cd", 0).set()
+
+    found = get_writes.find(view.parents[2], lambda: pytest.fail("a search"), [running])
+
+    assert (len(found.marks), found.files) == (1, [])
+
+
+def test_without_running_jobs_a_clock_that_was_set_back_hides_no_write(view, monkeypatch):
+    write(view.parent, {"e/result": "1"})
+    mark_of(view).set()
+    monkeypatch.setattr(get_writes, "time", SimpleNamespace(time_ns=lambda: 1))
+
+    assert names_found(view) == ["/e/result"]
+
+
+def test_each_unsaved_view_is_found(view):
+    other = view.with_name("swarmcache-view-1")
+    shutil.copy(f"{view}.lock", f"{other}.lock")
+
+    assert sorted(get_writes.unsaved_views(view.parents[2])) == [bytes(view), bytes(other)]
+
+
+@pytest.mark.parametrize("cache_stays", [False, True])
+def test_files_leave_a_cache_that_goes_and_share_no_replica_with_one_that_stays(
+    tmp_path, cache_stays
+):
+    cache, top = tmp_path / "cache", tmp_path / "top"
+    top.mkdir()
+    write(cache, {"own": "1", "shared": "2"})
+    os.link(cache / "shared", tmp_path / "replica")
+    (cache / "link").symlink_to("own")
+    cache.chmod(0o550)
+    names = [b"link", b"own", b"shared"]
+    paths = {name: bytes(cache) + b"/" + name for name in names}
+    files = [AddedFile(paths[it], "", Zone.ELSEWHERE, it, it, b"/" + it) for it in names]
+    own_inode, fds, progress = (cache / "own").stat().st_ino, os.listdir("/proc/self/fd"), []
+
+    get_writes.move_into(bytes(top), files, lambda: progress.append(1), cache_stays=cache_stays)
+
+    assert len(os.listdir("/proc/self/fd")) <= len(fds) and len(progress) == len(files)
+    assert sorted(os.listdir(bytes(cache))) == (names if cache_stays else [])
+    assert cache.stat().st_mode & 0o777 == (0o550 if cache_stays else 0o750)
+    assert (os.readlink(top / "link"), (top / "own").stat().st_ino) == ("own", own_inode)
+    assert (top / "shared").read_text() == "2"
+    assert (top / "shared").samefile(tmp_path / "replica") != cache_stays
+
+
+def test_what_a_kept_cache_has_set_aside_is_no_later_killed_jobs(view):
+    write(view.parent, {"e/a": "1", "e/b": "1"})
+    mark_of(view).set()
+    UnsavedMark(view.parents[2], f"{PREFIX}8-cd", 1).set()
+
+    assert take_over(view) == ["e/a", "e/b"]
+
+    assert get_writes.find(view.parents[2], lambda: None).marks == []
+    mark_of(view).set()
+    assert names_found(view) == []
+
+
+def test_the_saved_states_go_when_no_killed_job_needs_them(view):
+    cache = view.parents[2]
+    states = cache / SAVED_STATES_NAME
+
+    killed_files.rescue_from_kept_cache(cache, lambda: None, [f"{PREFIX}8-cd"])
+    assert not states.exists()
+
+    states.touch()
+    take_over(view)
+    assert not states.exists()
+
+    states.touch()
+    mark_of(view).set()
+    assert killed_files.rescue(cache, lambda: None) and not states.exists()
+
+
+def test_the_first_member_and_one_that_finds_a_killed_member_set_files_aside(view, monkeypatch):
+    monkeypatch.setattr(owners, "needed_by_jobs", lambda _: lambda _: False)
+    cache, rescues = view.parents[2], []
+    swarms = [PREFIX + job for job in ("8-cd", "9-ef", "10-ab")]
+    monkeypatch.setattr(
+        node_cache, "rescue_from_kept_cache", lambda _, __, running: rescues.append(set(running))
+    )
+
+    with ExitStack() as stack:
+        for swarm in swarms:
+            if swarm == swarms[-1]:
+                (cache / f"{owners.MEMBER_PREFIX}key-{PREFIX}7-ab").touch()
+            assert NodeCache(cache, "key", swarm, kept=False).join(stack)
+
+        assert rescues == [set(), set(swarms[:2])]
 
 
 def test_a_stale_link_outlasts_a_listing_but_not_the_start_of_a_job(tmp_path):
