@@ -8,13 +8,14 @@ from contextlib import closing, suppress
 import pytest
 from blake3 import blake3
 
-from swarmcache.chunks import TinyFile
+from swarmcache.chunks import FileVersion, TinyFile
 from swarmcache.disk import Cache
 from swarmcache.engine.layout.object_files import ObjectFiles
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.errors import NoSpace
 from swarmcache.store.building import admission
-from swarmcache.store.room.space import Demand
+from swarmcache.store.records.record import INODES_PER_COPY, Record, Scope
+from swarmcache.store.room.space import OVERHEAD_BYTES, Demand
 from tests.support.directories.cached_trees import (
     ME,
     MIB,
@@ -65,6 +66,13 @@ def cancelled(cache, names, meanwhile=lambda: None):
 
 def reserved_mib(cache):
     return sum(disk.account.reserved_bytes() for disk in cache.disks.all) // MIB
+
+
+def test_a_directorys_demand_has_the_overhead_of_its_inodes():
+    demand = admission.demand_for(Record(ME, b"/d", Scope.DIRECTORY), MIB, 2 * INODES_PER_COPY)
+
+    assert (demand.size_bytes, demand.files) == (MIB + 2 * OVERHEAD_BYTES, 2)
+    assert demand.version == FileVersion(b"/d", 0, 0)
 
 
 def test_a_group_takes_over_the_room_of_its_directory(open_cache):

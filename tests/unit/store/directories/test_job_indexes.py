@@ -13,7 +13,7 @@ from swarmcache.disk import Cache
 from swarmcache.engine.client.answers import NAMED_MAX, removed_indexes_note
 from swarmcache.engine.layout.user_tree import User, UserTree
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
-from swarmcache.errors import CacheDirUnusable
+from swarmcache.errors import CacheDirUnusable, DiskFailed
 from swarmcache.store.cache_directory.cache_dir import CacheDir
 from swarmcache.store.directories import job_indexes
 from swarmcache.store.directories.single_files import link_replica
@@ -235,6 +235,16 @@ def test_the_index_of_a_link_to_another_disk_goes_with_other_bytes_there(tmp_pat
         store(other, b"/d/ref", new, version=changed_at(time.time_ns(), new))
 
         assert index.exists() == (byte == b"a")
+
+
+def test_only_a_failure_of_the_copys_own_disk_ends_the_search_for_indexes():
+    link, copy = (job_indexes.Place(object(), ME, b"/d/ref") for _ in range(2))
+    search = mock.Mock(**{"beside.side_effect": DiskFailed("the disk has failed")})
+
+    with pytest.raises(DiskFailed):
+        job_indexes.JobIndexes()._remove_stale(copy, [link, copy], mock.Mock(), search)
+
+    assert search.beside.call_args_list == [mock.call(link), mock.call(copy)]
 
 
 def examined_for_new_version(cache):
