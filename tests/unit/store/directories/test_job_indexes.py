@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from blake3 import blake3
 
 from swarmcache.disk import Cache
 from swarmcache.engine.client.answers import NAMED_MAX, removed_indexes_note
@@ -203,6 +204,34 @@ def test_only_an_index_that_a_job_has_added_goes(open_cache, monkeypatch, index,
     assert path.exists() == (index != "added")
 
 
+def test_a_single_copy_of_an_index_stays_although_a_job_has_edited_it_in_place(open_cache):
+    cache = open_cache()
+    store(cache, b"/d/ref", b"old")
+    index = store(cache, b"/d/ref.fai", b"index")
+    index.chmod(0o644)
+    index.write_bytes(b"edited by a job")
+
+    store(cache, b"/d/ref", b"new")
+
+    assert index.exists()
+
+
+def test_only_the_bytes_of_a_readable_copy_are_known(open_cache, tmp_path):
+    cache, data = open_cache(), bytes(PACKED_FILE_MAX_BYTES)
+    copy = Tree("/d", {"packed": data}).get(cache)
+    (copy / "own").write_bytes(b"own")
+    (copy / "original").symlink_to(tmp_path)
+    (disk,) = cache.trees.disks()
+
+    def content_at(name):
+        return job_indexes.content_at(job_indexes.Place(disk, ME, b"/d/" + name))
+
+    assert content_at(b"packed") == Content(len(data), blake3(data).digest())
+    assert (content_at(b"own"), content_at(b"original")) == (Content(3), UNKNOWN)
+    with mock.patch.object(UserFiles, "read", return_value=None):
+        assert content_at(b"packed") == Content(len(data))
+
+
 def test_an_update_of_many_files_does_not_try_each_suffix_for_each(open_cache):
     cache, names = open_cache(), list(map(str, range(300)))
     Tree("/d", dict.fromkeys(names, b"old")).get(cache)
@@ -235,6 +264,20 @@ def test_the_index_of_a_link_to_another_disk_goes_with_other_bytes_there(tmp_pat
         store(other, b"/d/ref", new, version=changed_at(time.time_ns(), new))
 
         assert index.exists() == (byte == b"a")
+
+
+@pytest.mark.parametrize("target", ["ref", "other"])
+def test_the_index_of_a_former_alias_stays(open_cache, target):
+    cache = open_cache()
+    alias = get(cache, "file", b"old").with_name("link")
+    store(cache, b"/d/other", b"other")
+    cache.trees.note_alias(ME, b"/d/ref", b"/d/link")
+    alias.symlink_to(target)
+    index = add(alias.with_suffix(".fai"))
+
+    get(cache, "file", b"new")
+
+    assert index.exists() == (target == "other")
 
 
 def test_only_a_failure_of_the_copys_own_disk_ends_the_search_for_indexes():

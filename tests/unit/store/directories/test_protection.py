@@ -45,6 +45,10 @@ def test_any_open_large_file_keeps_a_copy_although_proc_hides_the_job(cache, dis
         with open(copy / name, "rb"):
             assert disk.in_use([DATA]) == {DATA}
 
+    other = Tree("/other", {"a": bytes(MIB + 1)}).get(cache)
+    with open(copy / "a", "rb"), open(other / "a", "rb"):
+        assert disk.in_use([DATA, OTHER]) == {DATA, OTHER}
+
 
 def test_a_copy_is_seized_once_and_not_after_a_recent_use(cache, disk):
     Tree("/data", {"file": b"1"}).get(cache)
