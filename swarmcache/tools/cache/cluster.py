@@ -179,18 +179,20 @@ def forget(
     or no node is running.
     """
 
-    unused_s = None
-    if unused_for is not None:
-        try:
-            unused_s = parse_duration(unused_for)
-        except ValueError as error:
-            raise typer.BadParameter(f"expected {error}", param_hint="--unused-for") from error
-    elif not (paths or node_names or users):
+    unused_s = None if unused_for is None else _unused_s(unused_for)
+    if unused_s is None and not (paths or node_names or users):
         raise typer.BadParameter("expected a PATH or --unused-for, --node or --user")
     query = ForgetReplicas(_request_paths(paths), _request_users(users), unused_s, force)
     with selected_nodes(socket, config_file, node_names) as nodes:
         _forget_on(nodes, query, as_json=as_json)
     raise typer.Exit(nodes.code)
+
+
+def _unused_s(text: str) -> float:
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise typer.BadParameter(f"expected {error}", param_hint="--unused-for") from error
 
 
 def _forget_on(nodes: Nodes, query: ForgetReplicas, *, as_json: bool) -> None:
