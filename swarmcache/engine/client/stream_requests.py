@@ -71,7 +71,7 @@ class StreamRequest(_OwnConnection):
     ) -> None:
         fields = {"streamed": True, "hold": _HOLD, "cancellable": connections.cancellable}
         line = get_line(
-            source.real_path, wait_s, progress=progress, alias=source.link or None, **fields
+            source.real_path, wait_s, progress=progress, alias=source.alias(), **fields
         )
         super().__init__(connections, line, [source])
 

@@ -371,7 +371,7 @@ class Exchanges:
                 self._fall_back(exchange, found.reason, found.reason_code)
             elif copy is None or check_copy(copy, exchange.source) != "":  # missing or unusable
                 self._missed.append(exchange)
-            elif exchange.source.link and is_alias_due_beside_index(copy, exchange.source):
+            elif is_alias_due_beside_index(copy, exchange.source):
                 self._missed.append(exchange)  # only a single request names the alias to the daemon
             elif position not in found.fetched:
                 size_bytes = exchange.source.size_bytes

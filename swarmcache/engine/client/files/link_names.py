@@ -28,8 +28,8 @@ from swarmcache.values.locations import (
 )
 
 
-def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tuple[bytes, bool]:
-    """Return the alias of ``link`` that leads to ``copy``, and whether it led elsewhere before.
+def alias_paths(link: bytes, source_fd: int) -> list[bytes]:
+    """Where the alias of ``link`` may be below the user's directory, with the usual path first.
 
     ``link`` is a ``requested_path`` and ``source_fd`` its open target. Raises OSError.
     """
@@ -39,15 +39,24 @@ def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tup
         same_mount = _on_same_mount(directory_fd, source_fd)
     finally:
         os.close(directory_fd)
-    if same_mount:
-        try:
-            return user_dir + link, _put_alias(user_dir, link, copy)
-        except OSError:  # for example, an older copy is there from when the link was a file
-            pass
 
     numbered = b"/%s/%d-%d/" % (ALIASES_DIRECTORY.encode(), directory.st_dev, directory.st_ino)
-    below = numbered + b"/".join(filter(None, link.split(b"/")[-2:]))
-    return user_dir + below, _put_alias(user_dir, below, copy)
+    numbered += b"/".join(filter(None, link.split(b"/")[-2:]))
+    return [link, numbered] if same_mount else [numbered]
+
+
+def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tuple[bytes, bool]:
+    """Return the alias of ``link`` that leads to ``copy``, and whether it led elsewhere before.
+
+    Raises OSError.
+    """
+    *preferred, last = alias_paths(link, source_fd)
+    for below in preferred:
+        try:
+            return user_dir + below, _put_alias(user_dir, below, copy)
+        except OSError:  # for example, an older copy is there from when the link was a file
+            pass
+    return user_dir + last, _put_alias(user_dir, last, copy)
 
 
 def is_due_beside_index(alias: bytes, copy: bytes) -> bool:

@@ -61,6 +61,17 @@ class Source:
         self.status = found
         self.version = (real_path, found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns)
 
+    def alias(self) -> bytes | None:
+        """The ``Get.alias`` for this source. None unless its name is a symbolic link."""
+        if not self.link:
+            return None
+        try:
+            with IMPORTING:
+                from swarmcache.engine.client.files.link_names import alias_paths
+            return alias_paths(self.link, self.fd)[0]
+        except OSError:  # ``keep_requested_name`` tries again, and reports it
+            return self.link
+
     def close(self) -> None:
         open_files.close(self.fd)
 
@@ -409,10 +420,13 @@ def check_copy(path: bytes, source: Source) -> str:
 
 
 def is_alias_due_beside_index(copy: bytes, source: Source) -> bool:
-    """Whether the alias of a link is yet to be led to its copy, and has an index beside it."""
+    """Whether a source has an alias that is yet to be led to its copy, with an index beside it."""
+    alias = source.alias()
+    if alias is None:
+        return False
     with IMPORTING:
         from swarmcache.engine.client.files.link_names import is_due_beside_index
-    return is_due_beside_index(copy.removesuffix(source.real_path) + source.link, copy)
+    return is_due_beside_index(copy.removesuffix(source.real_path) + alias, copy)
 
 
 def keep_requested_name(answer: Answer, source: Source) -> Answer:

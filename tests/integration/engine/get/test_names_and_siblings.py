@@ -817,6 +817,33 @@ def test_the_index_of_an_alias_goes_if_that_leads_to_other_bytes(client, tmp_pat
     assert ("removed 'ref.fa.fai'" in answer.reason) == (text == "new")
 
 
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("change", ["chmod", "rewrite", "retarget"])
+def test_the_index_of_an_alias_from_another_mount_goes_with_the_bytes(
+    client, tmp_path, change, is_listed
+):
+    """As when a workflow manager stages its inputs as links in a scratch directory."""
+    first, second = write(tmp_path / "v1/ref", "old"), write(tmp_path / "v2/ref", "new")
+    get_list(client, [first, second])
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as other_mount:
+        link = link_to(first, Path(other_mount, "ref.fa"))
+        alias = get(client, link)
+        add_files(alias.parent, "ref.fa.fai")
+        if change == "chmod":
+            first.chmod(0o600)
+        elif change == "rewrite":
+            rewrite(first)
+        else:
+            link.unlink()
+            link.symlink_to(second)
+
+        answer, *_ = client.get_many([link, second] if is_listed else [link], strict=True)
+
+    assert answer == str(alias)
+    assert alias.with_name("ref.fa.fai").exists() == (change == "chmod")
+    assert ("removed 'ref.fa.fai'" in answer.reason) == (change != "chmod")
+
+
 def test_a_batch_names_the_indexes_of_files_that_changed_after_their_removal(client, tmp_path):
     files = [write(tmp_path / str(number), "old") for number in range(8)]
     directory = get_list(client, files).parent
