@@ -176,8 +176,9 @@ class Holds:
         try:
             with closing(open_source(name)) as source:
                 number = next(self._numbers)
-                alias = source.alias()
-                line = get_line(source.real_path, 0.0, hold=number, progress=False, alias=alias)
+                line = get_line(
+                    source.real_path, 0.0, hold=number, progress=False, aliases=source.aliases
+                )
                 taken = self._ask(line, (source.fd,), silence_limit_s(timeout_s))
                 if taken is None:
                     return None

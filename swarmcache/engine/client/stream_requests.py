@@ -71,7 +71,7 @@ class StreamRequest(_OwnConnection):
     ) -> None:
         fields = {"streamed": True, "hold": _HOLD, "cancellable": connections.cancellable}
         line = get_line(
-            source.real_path, wait_s, progress=progress, alias=source.alias(), **fields
+            source.real_path, wait_s, progress=progress, aliases=source.aliases, **fields
         )
         super().__init__(connections, line, [source])
 

@@ -41,9 +41,9 @@ from swarmcache.values.paths import is_below, parent_of
 _LINKS_MAX = 8  # between a name and its copy; it ends a loop
 # A directory of this size takes about as long to list as it takes to try each suffix for one file.
 BYTES_PER_TRIAL = 4096
-# The oldest alias is forgotten first, and its index then stays.
-ALIASES_MAX = 16_384
-ALIASES_PER_FILE_MAX = 64  # each is examined under the disk's lock when the file gets a copy
+# The oldest alias is forgotten first, and its index then stays. A link has one or two.
+ALIASES_MAX = 32_768
+ALIASES_PER_FILE_MAX = 128  # each is examined under the disk's lock when the file gets a copy
 REMOVALS_MAX = 16_384  # a request names at most so many
 
 
@@ -157,19 +157,21 @@ class JobIndexes:
             arrival = partial(Arrival, Content(version.size_bytes), version.changed_ns)
             self._remove_stale(place, [place, *self._aliases_of(place)], arrival, search)
 
-    def before_alias(self, copy: Place, alias: bytes, changed_ns: int) -> None:
-        """Act before a client makes an alias, or leads it from another file to this copy."""
-        place = copy._replace(path=alias)
-        with place.visiting() as files:
-            text = files.link_text(alias)
-            if text is None and files.status(alias) is not None:
-                return  # the alias gets another path
-        if text is None or _target_of(place, text) != copy:
+    def before_alias(self, copy: Place, aliases: Sequence[bytes], changed_ns: int) -> None:
+        """Act before a client leads the first of these paths that it can use to this copy."""
 
-            def arrival() -> Arrival:
-                return Arrival(content_at(copy) or UNKNOWN, changed_ns)
+        def arrival() -> Arrival:
+            return Arrival(content_at(copy) or UNKNOWN, changed_ns)
 
-            self._remove_stale(place, [place], arrival, IndexSearch())
+        for alias in aliases:
+            place = copy._replace(path=alias)
+            with place.visiting() as files:
+                text = files.link_text(alias)
+                is_taken = text is None and files.status(alias) is not None
+            if text is not None and _target_of(place, text) == copy:
+                return
+            if not is_taken:
+                self._remove_stale(place, [place], arrival, IndexSearch())
 
     def before_copy(
         self, place: Place, replaces: bool, arrival: Callable[[], Arrival], search: IndexSearch

@@ -290,29 +290,28 @@ class DirectoryStore:
 
     def note_alias(self, user: User, path: bytes, alias: bytes) -> None:
         """``JobIndexes.note_alias``, unless the alias would lie outside the user's directory."""
-        for disk in self.disks():
-            with suppress(CacheDirUnusable):
-                disk.replicas.tree.path(user, alias)
-                self.job_indexes.note_alias(user, path, alias)
+        if any(_can_have(disk, user, alias) for disk in self.disks()):
+            self.job_indexes.note_alias(user, path, alias)
 
-    def before_alias(self, user: User, version: FileVersion, copy: bytes, alias: bytes) -> None:
+    def before_alias(
+        self, user: User, version: FileVersion, copy: bytes, aliases: Sequence[bytes]
+    ) -> None:
         """``JobIndexes.before_alias`` for a version. ``copy``: its path in the cache."""
         for disk in self.disks():
             if is_below(copy, disk.replicas.tree.directory(user)):
-                with suppress(CacheDirUnusable):  # the cache cannot have the alias at that path
-                    disk.replicas.tree.path(user, alias)
-                    place = Place(disk, user, version.path)
-                    self.job_indexes.before_alias(place, alias, version.changed_ns)
+                possible = [alias for alias in aliases if _can_have(disk, user, alias)]
+                place = Place(disk, user, version.path)
+                self.job_indexes.before_alias(place, possible, version.changed_ns)
 
     def has_unrenewed_beside(
-        self, user: User, version: FileVersion, alias: bytes | None = None
+        self, user: User, version: FileVersion, aliases: Sequence[bytes] = ()
     ) -> bool:
         """Whether a noted outdated copy beside a file, or its alias, is older than its version."""
         return any(
             siblings.has_unrenewed(disk, user, parent_of(path), version.changed_ns)
             for disk in self.disks()
             if disk.unrenewed
-            for path in filter(None, (version.path, alias))
+            for path in (version.path, *aliases)
         )
 
     def defer_replacement(self, user: User, version: FileVersion) -> None:
@@ -559,6 +558,15 @@ class DirectoryStore:
                 self._builds.pop(key, None)
         found = [build.earmark(version) for build in list(self._builds.values())]
         return list(filter(None, found))
+
+
+def _can_have(disk: Registry, user: User, path: bytes) -> bool:
+    """Whether a path from a request lies within the user's directory, and is not too long."""
+    try:
+        disk.replicas.tree.path(user, path)
+    except CacheDirUnusable:
+        return False
+    return True
 
 
 def _complete_packs(disk: Registry, cached: CachedDirectory) -> set[VersionId]:

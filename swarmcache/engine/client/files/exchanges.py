@@ -65,7 +65,7 @@ LOOK_UPS_MAX = 2
 # How often and how long a call asks a busy daemon again while none of its requests is under way.
 BUSY_PAUSE_S = 0.1
 BUSY_MAX_S = 30.0
-SPARE_FDS = 3  # left free when file descriptors run out: for a connection, and to create an alias
+SPARE_FDS = 3  # left free when file descriptors run out: for a connection, or to open a link
 CLOCK_TICK_MAX_NS = 10_000_000  # file timestamps lag the clock by up to one tick
 
 
@@ -557,25 +557,13 @@ class Exchanges:
         source = exchange.source
         answer.changed_ns, answer.removed_indexes = source.changed_ns, exchange.removed_indexes
         if answer.cached and exchange.asked not in self._roots:
-            answer = self._with_requested_name(answer, source)
+            answer = keep_requested_name(answer, source)
         self._sources.answered.append(source)
 
         is_new = answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
         if answer.cached and is_new:
             answer = NewCopy.of(answer, source.real_path, source.changed_ns)
         self._answers[exchange.index] = answer
-
-    def _with_requested_name(self, answer: Answer, source: Source) -> Answer:
-        """``keep_requested_name``, which gets a second attempt since it may lack a descriptor."""
-        reason = answer.reason
-        named = keep_requested_name(answer, source)
-        if named.reason == reason:
-            return named
-
-        self._sources.close_answered()
-        self._connections.close()
-        answer.reason = reason
-        return keep_requested_name(answer, source)
 
 
 def _changed_among(exchanges: list[Exchange]) -> set[int]:

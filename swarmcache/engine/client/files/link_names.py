@@ -28,12 +28,12 @@ from swarmcache.values.locations import (
 )
 
 
-def alias_paths(link: bytes, source_fd: int) -> list[bytes]:
-    """Where the alias of ``link`` may be below the user's directory, with the usual path first.
+def alias_paths(asked: bytes, link: bytes, source_fd: int) -> list[bytes]:
+    """The paths below the user's directory that an alias may get, in the order to try them.
 
-    ``link`` is a ``requested_path`` and ``source_fd`` its open target. Raises OSError.
+    ``link`` is the ``requested_path`` of ``asked``, and ``source_fd`` its target. Raises OSError.
     """
-    directory_fd = os.open(os.path.dirname(link), O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(os.path.dirname(asked) or b".", O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         directory = os.fstat(directory_fd)
         same_mount = _on_same_mount(directory_fd, source_fd)
@@ -45,30 +45,36 @@ def alias_paths(link: bytes, source_fd: int) -> list[bytes]:
     return [link, numbered] if same_mount else [numbered]
 
 
-def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tuple[bytes, bool]:
-    """Return the alias of ``link`` that leads to ``copy``, and whether it led elsewhere before.
+def make_alias(paths: list[bytes], copy: bytes, user_dir: bytes) -> tuple[bytes, bool]:
+    """Lead the first usable one of the ``alias_paths`` to ``copy``. Raises OSError.
 
-    Raises OSError.
+    Returns that alias, and whether it led elsewhere before.
     """
-    *preferred, last = alias_paths(link, source_fd)
+    *preferred, last = paths
     for below in preferred:
         try:
             return user_dir + below, _put_alias(user_dir, below, copy)
-        except OSError:  # for example, an older copy is there from when the link was a file
+        except OSError:  # for example, the copy of the link's directory has a file there
             pass
     return user_dir + last, _put_alias(user_dir, last, copy)
 
 
-def is_due_beside_index(alias: bytes, copy: bytes) -> bool:
-    """Whether an alias does not lead to a copy yet, and a file is named like its index."""
+def is_due_beside_index(paths: list[bytes], copy: bytes, user_dir: bytes) -> bool:
+    """Whether ``make_alias`` may make a new link beside a file that is named like its index."""
+    for alias in (user_dir + below for below in paths):
+        if _leads_to(alias, copy):
+            return False
+        indexes = (alias + suffix for suffix in INDEX_SUFFIXES)
+        if any(os.access(path, os.F_OK) and not os.path.islink(path) for path in indexes):
+            return True
+    return False
+
+
+def _leads_to(alias: bytes, copy: bytes) -> bool:
     try:
-        target = os.path.normpath(os.path.join(os.path.dirname(alias), os.readlink(alias)))
+        return os.path.normpath(os.path.join(os.path.dirname(alias), os.readlink(alias))) == copy
     except OSError:
-        target = None
-    if target == copy:
         return False
-    indexes = (alias + suffix for suffix in INDEX_SUFFIXES)
-    return any(os.access(path, os.F_OK) and not os.path.islink(path) for path in indexes)
 
 
 def replace_link(path: bytes, target: bytes) -> None:
@@ -125,6 +131,6 @@ def _on_same_mount(*fds: int) -> bool:
         try:
             with open(b"/proc/self/fdinfo/%d" % fd, "rb", buffering=0) as info:
                 mounts.add(info.read(4096).split(b"mnt_id:")[1].split()[0])
-        except (OSError, IndexError):  # no /proc
+        except (FileNotFoundError, PermissionError, IndexError):  # no usable /proc
             return False
     return len(mounts) == 1

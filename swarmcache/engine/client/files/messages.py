@@ -232,7 +232,7 @@ class InFlight:
         """Send the request for one file. Raises NoDescriptor, DaemonUnavailable."""
         source = exchange.source
         fields |= self._call_fields(exchange)
-        fields["alias"] = source.alias()
+        fields["aliases"] = source.aliases
         line = get_line(source.real_path, self.left_s(), progress=True, **fields)
         exchange.connection, exchange.reused = self._connections.send(line, source.fd)
         exchange.attempts += 1

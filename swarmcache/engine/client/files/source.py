@@ -52,6 +52,7 @@ class Source:
     """A source file that is open for reading, and its version."""
 
     def __init__(self, fd: int, real_path: bytes, found: os.stat_result, link: bytes) -> None:
+        self.aliases: list[bytes] = []  # the ``alias_paths`` of a link that gets an alias
         self.changed_ns = found.st_ctime_ns
         self.fd = fd
         self.link = link  # the ``requested_path``, if that name is a symbolic link
@@ -60,17 +61,6 @@ class Source:
         self.size_bytes = found.st_size
         self.status = found
         self.version = (real_path, found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns)
-
-    def alias(self) -> bytes | None:
-        """The ``Get.alias`` for this source. None unless its name is a symbolic link."""
-        if not self.link:
-            return None
-        try:
-            with IMPORTING:
-                from swarmcache.engine.client.files.link_names import alias_paths
-            return alias_paths(self.link, self.fd)[0]
-        except OSError:  # ``keep_requested_name`` tries again, and reports it
-            return self.link
 
     def close(self) -> None:
         open_files.close(self.fd)
@@ -209,8 +199,13 @@ def open_source(asked: bytes, *, real: bool = False, names: Names | None = None)
         os.set_blocking(fd, True)  # the daemon reads through this file descriptor
         real_path = asked if real else _real_path_of_open(fd, asked)
         link = (_path_of_link(asked) or real_path) if is_link else b""
+        source = Source(fd, real_path, found, link)
+        if link and link != real_path:
+            with IMPORTING:
+                from swarmcache.engine.client.files.link_names import alias_paths
+            source.aliases = alias_paths(asked, link, fd)
         check_cancelled()
-        return Source(fd, real_path, found, link)
+        return source
     except BaseException as error:
         for fd in fds:
             open_files.close(open_files.track(fd))
@@ -421,31 +416,30 @@ def check_copy(path: bytes, source: Source) -> str:
 
 def is_alias_due_beside_index(copy: bytes, source: Source) -> bool:
     """Whether a source has an alias that is yet to be led to its copy, with an index beside it."""
-    alias = source.alias()
-    if alias is None:
+    if not source.aliases:
         return False
     with IMPORTING:
         from swarmcache.engine.client.files.link_names import is_due_beside_index
-    return is_due_beside_index(copy.removesuffix(source.real_path) + alias, copy)
+    return is_due_beside_index(source.aliases, copy, copy.removesuffix(source.real_path))
 
 
 def keep_requested_name(answer: Answer, source: Source) -> Answer:
     """Give the answer for a cached symbolic link the link's name: see ``link_names.py``."""
     if VIEW_PREFIX in source.real_path:  # the shared copy lacks the job's neighbours and edits
         return answer.at(requested_path(os.fsencode(answer.asked)))
-    if not source.link:
+    if not source.aliases:
         return answer
 
     link, copy = source.link, os.fsencode(answer)
     user_dir = copy.removesuffix(source.real_path)
-    if user_dir == copy or link == source.real_path:
+    if user_dir == copy:
         return answer
     if link.startswith(user_dir + b"/"):  # the caller passed a path that ``get`` had printed
         return answer.at(link) if real_path_of(link) == real_path_of(copy) else answer
     try:
         with IMPORTING:
             from swarmcache.engine.client.files.link_names import make_alias
-        alias, retargeted = make_alias(link, source.fd, copy, user_dir)
+        alias, retargeted = make_alias(source.aliases, copy, user_dir)
     except OSError as error:  # for example, a container mounts the cache read-only
         answer.reason = f"cannot give the copy the name of the link: {reason_of(error)}"
         return answer

@@ -3,6 +3,7 @@
 import errno
 import os
 import subprocess
+import sys
 import tempfile
 from collections import Counter
 from pathlib import Path
@@ -22,6 +23,7 @@ from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
 from swarmcache.engine.daemon.upkeep.maintenance import SWEEP_STEPS
 from swarmcache.engine.wire.local import Outdated, Pin, Rm, Treatment, Verify
+from swarmcache.values.locations import ALIASES_DIRECTORY
 from testbed.box import wait_until
 from tests.support.directories.kept_files import touch
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
@@ -819,15 +821,19 @@ def test_the_index_of_an_alias_goes_if_that_leads_to_other_bytes(client, tmp_pat
 
 @pytest.mark.parametrize("is_listed", [False, True])
 @pytest.mark.parametrize("change", ["chmod", "rewrite", "retarget"])
-def test_the_index_of_an_alias_from_another_mount_goes_with_the_bytes(
-    client, tmp_path, change, is_listed
+@pytest.mark.parametrize("place", ["another mount", "a cached directory"])
+def test_the_index_of_an_alias_in_a_numbered_directory_goes_with_the_bytes(
+    client, tmp_path, place, change, is_listed
 ):
-    """As when a workflow manager stages its inputs as links in a scratch directory."""
     first, second = write(tmp_path / "v1/ref", "old"), write(tmp_path / "v2/ref", "new")
     get_list(client, [first, second])
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as other_mount:
-        link = link_to(first, Path(other_mount, "ref.fa"))
+    parent = "/dev/shm" if place == "another mount" else tmp_path
+    with tempfile.TemporaryDirectory(dir=parent) as directory:
+        link = link_to(first, Path(directory, "ref.fa"))
+        if place == "a cached directory":
+            get(client, link.parent)  # its copy has a regular file at the link's path
         alias = get(client, link)
+        assert ALIASES_DIRECTORY in alias.parts
         add_files(alias.parent, "ref.fa.fai")
         if change == "chmod":
             first.chmod(0o600)
@@ -842,6 +848,34 @@ def test_the_index_of_an_alias_from_another_mount_goes_with_the_bytes(
     assert answer == str(alias)
     assert alias.with_name("ref.fa.fai").exists() == (change == "chmod")
     assert ("removed 'ref.fa.fai'" in answer.reason) == (change != "chmod")
+
+
+@pytest.mark.parametrize("is_on_other_mount", [False, True])
+def test_a_list_of_retargeted_links_needs_few_descriptors(
+    node, client, tmp_path, is_on_other_mount
+):
+    """Each link needs a request of its own, and each connection reads the settings."""
+    settings = write(tmp_path / "config.toml", f'[daemon]\nsocket = "{node.socket}"\n')
+    program = (
+        "import resource, sys, swarmcache\n"
+        "resource.setrlimit(resource.RLIMIT_NOFILE, (32, 32))\n"
+        "print(*swarmcache.get_many(sys.argv[1:], strict=True), sep='\\n')"
+    )
+    env = {**os.environ, "SWARMCACHE_SOCKET": "", "SWARMCACHE_CONFIG": str(settings)}
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if is_on_other_mount else tmp_path) as work:
+        names = [str(number) for number in range(40)]
+        links = [link_to(write(tmp_path / "v1" / it, "old"), Path(work, it)) for it in names]
+        directory = get_list(client, links).parent
+        add_files(directory, *(f"{name}.fai" for name in names))
+        for link in links:
+            link.unlink()
+            link.symlink_to(write(tmp_path / "v2" / link.name, "new"))
+
+        words = [sys.executable, "-c", program, *links]
+        printed = subprocess.check_output(words, env=env, cwd=PACKAGE_PARENT, text=True)
+
+    assert printed.splitlines() == [str(directory / name) for name in names]
+    assert texts(directory) == dict.fromkeys(names, "new")
 
 
 def test_a_batch_names_the_indexes_of_files_that_changed_after_their_removal(client, tmp_path):
