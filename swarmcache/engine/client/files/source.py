@@ -139,7 +139,11 @@ class OpenSources:
             return outcome
 
         enter_directories_of(paths, self._names)
-        return side_by_side(open_one, paths)
+        outcomes = side_by_side(open_one, paths)
+        if lacks_fd and not any(isinstance(outcome, Source) for outcome in outcomes):
+            # Opening a link takes further descriptors, so the threads may have starved each other.
+            return [self._open(paths[0]), *[None] * (len(paths) - 1)]
+        return outcomes
 
     def _open(self, asked: bytes) -> Source | NotOpened:
         """Open a source, and remember it for ``close_all``. Thread-safe."""

@@ -878,6 +878,21 @@ def test_a_list_of_retargeted_links_needs_few_descriptors(
     assert texts(directory) == dict.fromkeys(names, "new")
 
 
+def test_links_that_take_each_others_descriptors_are_opened_alone(client, tmp_path, monkeypatch):
+    links = [link_to(write(tmp_path / "v1" / name, name), tmp_path / name) for name in "ab"]
+    attempts, alias_paths = Counter(), link_names.alias_paths
+
+    def crowded(asked, *arguments):
+        attempts[asked] += 1
+        if attempts[asked] == 1:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return alias_paths(asked, *arguments)
+
+    monkeypatch.setattr(link_names, "alias_paths", crowded)
+
+    assert [answer.cached for answer in client.get_many(links)] == [True, True]
+
+
 def test_a_batch_names_the_indexes_of_files_that_changed_after_their_removal(client, tmp_path):
     files = [write(tmp_path / str(number), "old") for number in range(8)]
     directory = get_list(client, files).parent
