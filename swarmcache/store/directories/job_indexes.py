@@ -36,7 +36,7 @@ from swarmcache.store.logic.stale_indexes import UNKNOWN, Arrival, Content, is_s
 from swarmcache.system.files.descriptors import closing_fd
 from swarmcache.values.ids import VersionId
 from swarmcache.values.locations import INDEX_SUFFIXES
-from swarmcache.values.paths import is_below, parent_of
+from swarmcache.values.paths import is_below, parent_of, with_ancestors
 
 _LINKS_MAX = 8  # between a name and its copy; it ends a loop
 # A directory of this size takes about as long to list as it takes to try each suffix for one file.
@@ -167,11 +167,15 @@ class JobIndexes:
             place = copy._replace(path=alias)
             with place.visiting() as files:
                 text = files.link_text(alias)
-                is_taken = text is None and files.status(alias) is not None
-            if text is not None and _target_of(place, text) == copy:
+                if text is None and files.status(alias) is not None:
+                    continue  # a copy or a job's file is in the way
+                if text is not None and _target_of(place, text) == copy:
+                    return
+                is_usable = _is_writable(files, parent_of(alias))
+
+            self._remove_stale(place, [place], arrival, IndexSearch())  # root can use any
+            if is_usable:
                 return
-            if not is_taken:
-                self._remove_stale(place, [place], arrival, IndexSearch())
 
     def before_copy(
         self, place: Place, replaces: bool, arrival: Callable[[], Arrival], search: IndexSearch
@@ -208,6 +212,14 @@ class JobIndexes:
                 return
         with self._lock:
             self._removals.append(RemovedIndex(time.monotonic(), index.user, file, index.path))
+
+
+def _is_writable(files: UserFiles, directory: bytes) -> bool:
+    """Whether the modes let the owner write in a directory, or create it if it is missing."""
+    nearest = next(filter(None, map(files.status, with_ancestors(directory))), None)
+    if nearest is None:
+        return True
+    return stat.S_ISDIR(nearest.st_mode) and bool(nearest.st_mode & stat.S_IWUSR)
 
 
 def _added_by_jobs(beside: Place, paths: list[bytes]) -> dict[bytes, int]:

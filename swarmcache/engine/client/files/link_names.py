@@ -19,7 +19,7 @@ import errno
 import os
 import stat
 
-from swarmcache.system.linux import O_PATH
+from swarmcache.system.linux import O_PATH, PATH_MAX
 from swarmcache.values.locations import (
     ALIASES_DIRECTORY,
     INDEX_SUFFIXES,
@@ -42,7 +42,7 @@ def alias_paths(asked: bytes, link: bytes, source_fd: int) -> list[bytes]:
 
     numbered = b"/%s/%d-%d/" % (ALIASES_DIRECTORY.encode(), directory.st_dev, directory.st_ino)
     numbered += b"/".join(filter(None, link.split(b"/")[-2:]))
-    return [link, numbered] if same_mount else [numbered]
+    return [link, numbered] if same_mount and len(link) < PATH_MAX else [numbered]
 
 
 def make_alias(paths: list[bytes], copy: bytes, user_dir: bytes) -> tuple[bytes, bool]:

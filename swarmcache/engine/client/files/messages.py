@@ -243,8 +243,8 @@ class InFlight:
         """Send a batch of open files. Raises NoDescriptor, DaemonUnavailable."""
         fds = [exchange.source.fd for exchange in look_up.files]
         fields = self._call_fields(look_up)
-        if links := [exchange.source.link for exchange in look_up.files if exchange.source.link]:
-            fields["above_aliases"] = os.path.commonpath(set(map(os.path.dirname, links)))
+        if aliases := [each.source.aliases[0] for each in look_up.files if each.source.aliases]:
+            fields["above_aliases"] = os.path.commonpath(set(map(os.path.dirname, aliases)))
         line = look_up_line(len(fds), self.left_s(), tree=tree, **fields)
         look_up.connection, _ = self._connections.send(line, *fds)
         self.heard(look_up)

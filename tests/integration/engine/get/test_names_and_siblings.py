@@ -850,9 +850,47 @@ def test_the_index_of_an_alias_in_a_numbered_directory_goes_with_the_bytes(
     assert ("removed 'ref.fa.fai'" in answer.reason) == (change != "chmod")
 
 
-@pytest.mark.parametrize("is_on_other_mount", [False, True])
+@pytest.mark.parametrize("above", ["nothing", "a directory", "a link"])
+def test_the_index_of_an_alias_stays_if_the_link_gets_another_alias(client, tmp_path, above):
+    """A job in a container sees the link on another mount. ``above``: in the other's cache path."""
+    first, second = write(tmp_path / "v1/ref", "old"), write(tmp_path / "v2/ref", "new")
+    link = link_to(first, tmp_path / "work/ref.fa")
+    with mock.patch.object(link_names, "_on_same_mount", return_value=False):
+        numbered = get(client, link)
+    add_files(numbered.parent, "ref.fa.fai")
+    usual_directory = get(client, first).parent.with_name("work")
+    if above == "a directory":
+        usual_directory.mkdir()
+    elif above == "a link":
+        usual_directory.symlink_to("v1")
+    link.unlink()
+    link.symlink_to(second)
+
+    is_same_alias = client.get(link) == str(numbered)
+
+    assert is_same_alias == (above == "a link")
+    assert numbered.with_name("ref.fa.fai").exists() != is_same_alias
+
+
+def test_a_link_with_too_long_a_path_gets_an_alias(client, tmp_path, monkeypatch):
+    target = write(tmp_path / "ref", "text")
+    get(client, target)
+    monkeypatch.chdir(tmp_path)
+    for _ in range(17):
+        os.mkdir("d" * 250)
+        os.chdir("d" * 250)
+    os.symlink(target, "ref.fa")
+
+    aliases = [get(client, "ref.fa"), get_list(client, ["ref.fa", target])]
+
+    assert [alias.read_text() for alias in aliases] == ["text", "text"]
+
+
+@pytest.mark.parametrize(
+    ("is_on_other_mount", "has_variable"), [(False, False), (True, False), (True, True)]
+)
 def test_a_list_of_retargeted_links_needs_few_descriptors(
-    node, client, tmp_path, is_on_other_mount
+    node, client, tmp_path, is_on_other_mount, has_variable
 ):
     """Each link needs a request of its own, and each connection reads the settings."""
     settings = write(tmp_path / "config.toml", f'[daemon]\nsocket = "{node.socket}"\n')
@@ -862,6 +900,8 @@ def test_a_list_of_retargeted_links_needs_few_descriptors(
         "print(*swarmcache.get_many(sys.argv[1:], strict=True), sep='\\n')"
     )
     env = {**os.environ, "SWARMCACHE_SOCKET": "", "SWARMCACHE_CONFIG": str(settings)}
+    if has_variable:
+        env["SWARMCACHE_DAEMON__SOCKET"] = str(node.socket)
     with tempfile.TemporaryDirectory(dir="/dev/shm" if is_on_other_mount else tmp_path) as work:
         names = [str(number) for number in range(40)]
         links = [link_to(write(tmp_path / "v1" / it, "old"), Path(work, it)) for it in names]

@@ -280,6 +280,21 @@ def test_the_index_of_a_former_alias_stays(open_cache, target):
     assert index.exists() == (target == "other")
 
 
+@pytest.mark.parametrize(("mode", "examined"), [(0o755, 1), (0o555, 2)])
+def test_the_second_path_of_an_alias_counts_if_the_first_is_read_only(open_cache, mode, examined):
+    cache = open_cache()
+    copy = get(cache, "file", b"old")
+    copy.parent.chmod(mode)
+    place = job_indexes.Place(cache.trees.disks()[0], ME, b"/d/ref")
+    aliases = [b"/d/e/link", b"/n/link"]
+
+    with mock.patch.object(job_indexes.IndexSearch, "beside", return_value=[]) as beside:
+        cache.trees.job_indexes.before_alias(place, aliases, 0)
+
+    copy.parent.chmod(0o755)
+    assert [call.args[0].path for call in beside.call_args_list] == aliases[:examined]
+
+
 def test_only_a_failure_of_the_copys_own_disk_ends_the_search_for_indexes():
     link, copy = (job_indexes.Place(object(), ME, b"/d/ref") for _ in range(2))
     search = mock.Mock(**{"beside.side_effect": DiskFailed("the disk has failed")})
