@@ -280,13 +280,22 @@ def test_the_index_of_a_former_alias_stays(open_cache, target):
     assert index.exists() == (target == "other")
 
 
-@pytest.mark.parametrize(("mode", "examined"), [(0o755, 1), (0o555, 2)])
-def test_the_second_path_of_an_alias_counts_if_the_first_is_read_only(open_cache, mode, examined):
+@pytest.mark.parametrize(
+    ("first", "mode", "examined"),
+    [
+        (b"/d/new/link", 0o755, 1),
+        (b"/d/new/link", 0o555, 2),
+        (b"/new/link", 0o555, 1),
+        (b"/d/alias", 0o555, 0),
+    ],
+)
+def test_the_paths_of_an_alias_count_up_to_the_first_usable(open_cache, first, mode, examined):
     cache = open_cache()
     copy = get(cache, "file", b"old")
+    copy.with_name("alias").symlink_to("ref")
     copy.parent.chmod(mode)
     place = job_indexes.Place(cache.trees.disks()[0], ME, b"/d/ref")
-    aliases = [b"/d/e/link", b"/n/link"]
+    aliases = [first, b"/numbered/link"]
 
     with mock.patch.object(job_indexes.IndexSearch, "beside", return_value=[]) as beside:
         cache.trees.job_indexes.before_alias(place, aliases, 0)
