@@ -304,6 +304,16 @@ def test_the_paths_of_an_alias_count_up_to_the_first_usable(open_cache, first, m
     assert [call.args[0].path for call in beside.call_args_list] == aliases[:examined]
 
 
+def test_no_content_is_examined_without_an_index(open_cache):
+    cache = open_cache()
+    get(cache, "file", b"old")
+
+    with mock.patch.object(job_indexes, "content_of", wraps=job_indexes.content_of) as content_of:
+        get(cache, "file", b"new")
+
+    content_of.assert_not_called()
+
+
 def test_only_a_failure_of_the_copys_own_disk_ends_the_search_for_indexes():
     link, copy = (job_indexes.Place(object(), ME, b"/d/ref") for _ in range(2))
     search = mock.Mock(**{"beside.side_effect": DiskFailed("the disk has failed")})
